@@ -9,6 +9,8 @@ The busy relays take turns, because a relay that is short of CPU runs fewer roun
 
 The targets are 0.8 of 0.7.0's CPU when idle, 0.7 with a row every two seconds, and 0.4 with 100
 rows a second, where the median time to a reader must stay under 150 ms. Needs Linux.
+
+`--by-hand` replaces the release with the hand-written relay of `benchmarks.whole_path`.
 """
 
 from __future__ import annotations
@@ -37,6 +39,7 @@ from syncpoint.postgres import PostgreSQL
 BUSY_RATE = 100
 SPARSE_RATE = 0.5
 READ_TIMEOUT = 60.0
+BY_HAND = "by hand"
 
 
 async def run_relay(servers: str, url: str) -> None:
@@ -45,6 +48,15 @@ async def run_relay(servers: str, url: str) -> None:
     async with Coordinator(url, cluster="shop", participants=[database, events]) as coordinator:
         print("open", flush=True)
         await Relay(coordinator, events).run()
+
+
+async def run_plain_relay(servers: str, url: str) -> None:
+    from benchmarks.whole_path.services import run_relay_by_hand  # a release lacks it
+
+    with psycopg.connect(url) as connection:
+        connection.execute("CREATE VIEW outbox AS TABLE syncpoint_outbox")
+    print("open", flush=True)
+    await run_relay_by_hand(servers, url)
 
 
 class RelayCost(NamedTuple):
@@ -57,7 +69,7 @@ class RelayCost(NamedTuple):
 
 
 class MeasuredRelay:
-    """The relay of a release, or else of this source. It runs until `stack` is closed."""
+    """The relay of a release, `BY_HAND`, or this source. It runs until `stack` is closed."""
 
     def __init__(
         self, stack: ExitStack, brokers: Brokers, release: str | None, prepared_slots: int
@@ -74,11 +86,15 @@ class MeasuredRelay:
             connection.execute(ORDERED_DEFINITION.create_sql if self._is_ordered else CREATE)
             ((pid_file,),) = connection.execute("SELECT pg_read_file('postmaster.pid')")
 
-        python, variables = [sys.executable], dict(os.environ)
-        if release is not None:
+        program = [sys.executable, "-m", "benchmarks.relay_cost"]
+        variables = dict(os.environ)
+        if release == BY_HAND:
+            program.append("--by-hand")
+        elif release is not None:
             installed = versions.install_release(versions.HERE / release)
-            python, variables = versions.command(), versions.environment(installed)
-        command = [*python, "-P", __file__, "--relay", brokers.bootstrap_servers, self._url]
+            program = [*versions.command(), "-P", __file__]
+            variables = versions.environment(installed)
+        command = [*program, "--relay", brokers.bootstrap_servers, self._url]
         process = subprocess.Popen(command, env=variables, stdout=subprocess.PIPE)
         stack.enter_context(process)
         stack.callback(process.kill)
@@ -157,12 +173,14 @@ async def compare(relays: list[MeasuredRelay], seconds: float) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--release", default="0.7.0", help="the baseline")
+    parser.add_argument("--by-hand", dest="release", action="store_const", const=BY_HAND)
     parser.add_argument("--seconds", type=float, default=30, help="for each measurement")
     parser.add_argument("--max-prepared-transactions", type=int, default=64)
     parser.add_argument("--relay", nargs=2, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.relay:
-        asyncio.run(run_relay(*options.relay))
+        run = run_plain_relay if options.release == BY_HAND else run_relay
+        asyncio.run(run(*options.relay))
         return
     with Brokers() as brokers, ExitStack() as stack:
         relays = [

@@ -107,20 +107,21 @@ waiting-orders: setup  ## ORDERS=10000 LOG=etcd ARRIVALS=2: compare the log's lo
 	@$(BIN)/python -m benchmarks.waiting_orders --orders $(or $(ORDERS),10000) $(if $(LOG),--log $(LOG)) \
 	    $(if $(ARRIVALS),--arrivals $(ARRIVALS))
 
-order-latency: setup  ## RELEASE=0.6.0: compare the time of an order that calls two services with that release's
-	@$(BIN)/python -m benchmarks.order_latency $(if $(RELEASE),--release $(RELEASE))
+order-latency: setup  ## RELEASE=0.6.0: compare the time of an order that calls two services with that release's; BY_HAND=1: with plain HTTP calls
+	@$(BIN)/python -m benchmarks.order_latency $(if $(RELEASE),--release $(RELEASE)) $(if $(BY_HAND),--by-hand)
 
 consumer-lag: setup  ## RELEASE=0.7.0: compare the lag from a commit to its consumer's handler with that release's
 	@$(BIN)/python -m benchmarks.consumer_lag $(if $(RELEASE),--release $(RELEASE))
 
-relay-cost: setup  ## RELEASE=0.7.0: compare a relay's CPU and its time to a reader with that release's
-	@$(BIN)/python -m benchmarks.relay_cost $(if $(RELEASE),--release $(RELEASE))
+relay-cost: setup  ## RELEASE=0.7.0: compare a relay's CPU and its time to a reader with that release's; BY_HAND=1: with a hand-written relay's
+	@$(BIN)/python -m benchmarks.relay_cost $(if $(RELEASE),--release $(RELEASE)) $(if $(BY_HAND),--by-hand)
 
 consumer-rate: setup  ## compare a consumer's CPU in mode outbox with mode prepared and FastStream; MEMORY=1 measures a large backlog
 	@$(BIN)/python -m benchmarks.consumer_rate $(if $(MEMORY),--memory)
 
-job-cost: setup  ## compare the CPU of keyed calls and of a large row with 0.7.0; LARGE=1 STACKS=django: 100 KB and 1 MB in every use
-	@$(BIN)/python -m benchmarks.job_cost $(if $(LARGE),--large) $(if $(STACKS),--stacks $(STACKS))
+job-cost: setup  ## compare the CPU of keyed calls and of a large row with 0.7.0; BY_HAND=1: with plain commits; LARGE=1 STACKS=django: 100 KB and 1 MB in every use
+	@$(BIN)/python -m benchmarks.job_cost $(if $(LARGE),--large) $(if $(STACKS),--stacks $(STACKS)) \
+	    $(if $(BY_HAND),--by-hand)
 
 whole-path: setup  ## BATCH=100: compare the path from a request to a consumer's row with a hand-written outbox and FastStream
 	@$(BIN)/python -m benchmarks.whole_path $(if $(BATCH),--batch-size $(BATCH))

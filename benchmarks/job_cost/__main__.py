@@ -9,6 +9,7 @@ inserts a row and an outbox record, and no relay runs. The rows are counted afte
 CPU can only be read on Linux. The exit status is 1 if a target is missed.
 
 `--large` instead measures 100 KB and 1 MB of four kinds of text, in five uses, on every stack.
+`--by-hand` replaces the release with plain psycopg commits, for which there are no targets.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from typing import Any, NamedTuple
 
 import psycopg
 
-from benchmarks.job_cost import application
+from benchmarks.job_cost import application, by_hand
 from benchmarks.job_cost.application import ROW_LENGTH, STACKS, TEXTS, USES, Job, generate_text
 from syncpoint._bench.workload import servers_cpu_seconds
 from syncpoint.coordinator.embedded.mysql import MARIADB, EmbeddedMySQL
@@ -50,9 +51,9 @@ MYSQL_TABLE = "CREATE TABLE orders (id serial PRIMARY KEY, item longtext) CHARSE
 
 
 class Installation(NamedTuple):
-    """A version of Syncpoint, and the server that only it uses."""
+    """A version of the application, and the server that only it uses."""
 
-    python: list[str]
+    program: list[str]
     variables: dict[str, str]
     server: EmbeddedServer
 
@@ -74,7 +75,7 @@ class ShopProcess:
     """An application on new databases, which runs until `exits` is closed."""
 
     def __init__(self, exits: ExitStack, installation: Installation, stack: str) -> None:
-        python, variables, server = installation
+        program, variables, server = installation
         self._urls = [server.create_database(f"d{uuid.uuid4().hex}") for _ in range(2)]
         for url in self._urls:
             query(url, TABLES)
@@ -88,7 +89,7 @@ class ShopProcess:
             self._query_shop = lambda statement: mysql.query(statement, None, "shop")
             self._query_shop(MYSQL_TABLE)
             self._server_pids.append(mysql.process_id)
-        command = [*python, "-P", application.__file__, stack, shop, ledger]
+        command = [*program, stack, shop, ledger]
         self._process = subprocess.Popen(
             command, env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
         )
@@ -143,18 +144,30 @@ def take_turns(shops: list[ShopProcess], job: Job, rounds: int) -> tuple[str, fl
     return " | ".join(cells), ratio
 
 
+def compare_job(installations: Sequence[Installation], job: Job, rounds: int) -> tuple[str, float]:
+    with run_shops(installations, "psycopg-async") as shops:
+        take_turns(shops, job, 1)  # opens the connections and prepares the statements
+        return take_turns(shops, job, rounds)
+
+
 def compare_targets(installations: Sequence[Installation], rounds: int) -> bool:
     """Print the table, and return True if all targets are met."""
     print("| work | application, ms | ratio | with the server, ms | ratio | target |")
     print("|---|---|---|---|---|---|")
     are_met = True
     for title, (job, target) in TARGETS.items():
-        with run_shops(installations, "psycopg-async") as shops:
-            take_turns(shops, job, 1)  # opens the connections and prepares the statements
-            cells, ratio = take_turns(shops, job, rounds)
+        cells, ratio = compare_job(installations, job, rounds)
         print(f"| {title} | {cells} | {target} |", flush=True)
         are_met &= ratio <= target
     return are_met
+
+
+def compare_by_hand(installations: Sequence[Installation], rounds: int) -> None:
+    print("| work | application, ms | ratio | with the server, ms | ratio |")
+    print("|---|---|---|---|---|")
+    for title, (job, _) in TARGETS.items():
+        cells, _ = compare_job(installations, job, rounds)
+        print(f"| {title} | {cells} |", flush=True)
 
 
 def compare_large(
@@ -174,23 +187,32 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--release", default="0.7.0", help="the baseline")
     parser.add_argument("--rounds", type=int, help="default: 20, or 3 with --large")
-    parser.add_argument("--large", action="store_true", help="measure large values instead")
+    modes = parser.add_mutually_exclusive_group()
+    modes.add_argument("--large", action="store_true", help="measure large values instead")
+    modes.add_argument("--by-hand", action="store_true", help="compare with plain commits")
     parser.add_argument("--stacks", default=",".join(STACKS), help="for --large")
     parser.add_argument("--kb", type=int, nargs="+", default=[100, 1000], help="for --large")
     options = parser.parse_args()
     stacks = options.stacks.split(",")
     if not STACKS.keys() >= set(stacks):
         parser.error(f"--stacks is {options.stacks}: choose from {', '.join(STACKS)}")
-    installed = versions.install_release(versions.HERE / options.release)
+    script = ["-P", application.__file__]
+    if options.by_hand:
+        baseline = [sys.executable, "-m", by_hand.__name__], dict(os.environ)
+    else:
+        installed = versions.install_release(versions.HERE / options.release)
+        baseline = [*versions.command(), *script], versions.environment(installed)
     # The CPU of an autovacuum worker would be subtracted from the round in which it exits.
     create_server = partial(EmbeddedServer, {"autovacuum": "off"}, max_prepared_transactions=200)
     with create_server() as first, create_server() as second:
         installations = [
-            Installation(versions.command(), versions.environment(installed), first),
-            Installation([sys.executable], dict(os.environ), second),
+            Installation(*baseline, first),
+            Installation([sys.executable, *script], dict(os.environ), second),
         ]
         if options.large:
             compare_large(installations, stacks, options.kb, options.rounds or 3)
+        elif options.by_hand:
+            compare_by_hand(installations, options.rounds or 20)
         elif not compare_targets(installations, options.rounds or 20):
             sys.exit(1)
 

@@ -96,10 +96,10 @@ async def run_billing(deployment: Deployment) -> None:
     await run_consumers(coordinator)
 
 
-async def run_relay_by_hand(deployment: Deployment) -> None:
+async def run_relay_by_hand(servers: str, url: str) -> None:
     async with (
-        await psycopg.AsyncConnection.connect(deployment.shop_url) as connection,
-        AIOKafkaProducer(bootstrap_servers=deployment.servers, enable_idempotence=True) as producer,
+        await psycopg.AsyncConnection.connect(url) as connection,
+        AIOKafkaProducer(bootstrap_servers=servers, enable_idempotence=True) as producer,
     ):
         while True:
             rows = sorted(await (await connection.execute(TAKE_RECORDS)).fetchall())
@@ -121,7 +121,8 @@ async def run_shop_by_hand(deployment: Deployment) -> None:
 
     async with pool:
         await asyncio.gather(
-            run_relay_by_hand(deployment), serve_orders(place_order, deployment.listener)
+            run_relay_by_hand(deployment.servers, deployment.shop_url),
+            serve_orders(place_order, deployment.listener),
         )
 
 
