@@ -180,7 +180,7 @@ class SessionCheckpoint:
         if abort.has_lost_settings:
             abort.has_lost_settings = False
             raise ConfigurationError(
-                "the session lost its connection before its settings were read, so a retry would "
+                "the session's settings could not be read before the abort, so a retry would "
                 "run without them: repeat the request, or run SET inside the transactional function"
             )
         if self._changes < abort.lost_changes:
@@ -228,10 +228,16 @@ class SessionCheckpoint:
 
     def save_settings(self, connection: Connection, settings: LocalSettings) -> None:
         """Remember the result of `hand_over_connection`."""
-        if settings:
-            self.settings[connection.dialect] = settings
-        else:
+        if not settings:
             self.settings.pop(connection.dialect, None)
+            return
+        self.settings[connection.dialect] = settings
+        # Only a participant's settings can be read, so an engine such as its replica shares them.
+        for other in sqlalchemy_compat.list_session_connections(self._session):
+            state = ORMConnectionState.of(other)
+            is_unreadable = state.checkpoint is self and state.participant is None
+            if is_unreadable and other.dialect.driver == connection.dialect.driver:
+                self.settings[other.dialect] = settings
 
     def _apply_settings(self, connection: Connection) -> None:
         apply_settings(connection, self.settings.get(connection.dialect, ()))
@@ -324,12 +330,15 @@ def save_unjoined_settings(session: Session) -> None:
         if state.checkpoint is None or state.participant is None or connection in guards:
             continue
         statements = (state.history and state.history.statements) or ()
-        with suppress(ConfigurationError, DBAPIError):  # it has done more than read, or is lost
+        are_lost = connection.invalidated
+        try:
             database = state.participant._sql_database()
             if settings := hand_over_connection(connection, database, keeps_settings=True):
                 state.checkpoint.save_settings(connection, settings)
+        except (ConfigurationError, DBAPIError):  # it has done more than read, or is disconnected
+            are_lost = True
         is_known = connection.dialect in state.checkpoint.settings
-        if connection.invalidated and not is_known and connection.dialect.name == "postgresql":
+        if are_lost and not is_known and connection.dialect.name == "postgresql":
             state.checkpoint.has_lost_settings |= any(_SETTING.search(sql) for sql, _ in statements)
 
 

@@ -93,6 +93,35 @@ async def test_retry_keeps_the_tenant_of_a_connection_that_had_not_joined(app, f
     assert await app.serve(endpoint, ["ash", "birch"]) == ["ash", "birch"]
 
 
+async def test_engine_that_is_no_participant_keeps_the_tenant_in_a_retry(app):
+    replica = (create_async_engine if app.is_async else create_engine)(app.engine.url)
+    app.engines.append(getattr(replica, "sync_engine", replica))
+    seen = []
+
+    def endpoint(session, _):
+        seen.append(app.read_tenants(session))
+        if len(seen) < 3:
+            raise TransactionAborted("try again", retryable=True)
+
+    await app.serve(endpoint, ["ash", "", "ash"])
+    assert seen == [["ash", "", "ash"]] * 3
+
+
+async def test_retry_is_rejected_if_a_connection_with_settings_could_not_join(app):
+    def endpoint(session):
+        session.add(Note(id=1))
+        raise TransactionAborted("try again", retryable=True)
+
+    def request():
+        with Session(app.engine) as session:
+            session.connection(execution_options={"isolation_level": "REPEATABLE READ"})
+            session.execute(text("SELECT set_config('app.tenant', 'ash', true)"))
+            app.call(lambda: endpoint(session), attempts=2)
+
+    with pytest.raises(ConfigurationError, match="a retry would run without them"):
+        await app.outside(request)
+
+
 @pytest.mark.parametrize("notices", [False, True])
 @pytest.mark.parametrize("tenant", ["ash", ""])
 async def test_retry_is_rejected_only_if_a_lost_connection_had_settings(
