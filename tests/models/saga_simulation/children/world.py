@@ -165,6 +165,8 @@ class World:
             "secrets.randbits": draw.getrandbits,
             "random.uniform": draw.uniform,
             "syncpoint.coordinator.coordinator.open_log": self._open_log,
+            # As under pytest: any other timer can change the order of simultaneous ones.
+            "syncpoint.coordinator.engine.recovery.sweeps.MARKER_CHECK_SECONDS": 86_400.0,
             "syncpoint.saga.worker.engine.PURGE_INTERVAL": 1.0 if "purge" in self.faults else 60.0,
             "syncpoint.saga.worker.discovery.scanner.SagaScanner._scan_order": _compute_scan_order,
         }
