@@ -28,7 +28,6 @@ from syncpoint.coordinator.runtime import failpoint
 from tests.faults.timing import pace, pace_blocking
 from tests.faults.torture.failover.model import CRASH_EXIT_CODE, ClientPlan, Kind
 from tests.faults.torture.failover.workload import Workload
-from tests.support.system_clock import follow_patched_time
 
 WORKERS: tuple[tuple[Kind, ...], ...] = (
     ("transfer",),
@@ -44,6 +43,9 @@ PAUSE_MAX = 0.5
 
 def skew_clock(seconds: float) -> None:
     """Shift the wall clock of this process."""
+    # A client on an earlier release is never skewed, and cannot import this.
+    from tests.support.system_clock import follow_patched_time
+
     follow_patched_time(pytest.MonkeyPatch())
     real_time_ns = time.time_ns
     time.time_ns = lambda: real_time_ns() + int(seconds * 1e9)
