@@ -242,6 +242,14 @@ async def test_late_marker_does_not_end_later_transaction(
     assert "end with a later transaction" in await shop.evidence()
     assert await read_visible(shop.servers, shop.topic) == []
 
+    # Otherwise `check` would report the hanging transaction in later tests on this broker.
+    await run_admin_commands(
+        shop.servers,
+        f"kafka-transactions.sh --bootstrap-server {shop.servers} abort --topic {shop.topic} "
+        "--partition 0 --start-offset 0",
+    )
+    assert await shop.committed() == set()
+
 
 async def test_lost_marker_is_repaired_in_background_by_own_log_only(
     shop: MarkerlessProducer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
