@@ -14,6 +14,7 @@ import socket
 import subprocess
 import sys
 import traceback
+from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from types import TracebackType
@@ -211,7 +212,8 @@ def _warm_up() -> None:
     """Trigger the lazy imports, including those of the CLI, whose command fails harmlessly."""
     cli.main(["recover", "--config", str(ROOT / "missing.toml")])
     for name in _LAZY_MODULES:
-        import_module(f"syncpoint.{name}")
+        with suppress(ModuleNotFoundError):  # an earlier release may lack it
+            import_module(f"syncpoint.{name}")
 
 
 if __name__ == "__main__":

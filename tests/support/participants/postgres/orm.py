@@ -9,7 +9,6 @@ from sqlalchemy import ForeignKey
 from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
-from syncpoint.participants.orm.sqlalchemy.participant_pool import _open_pools
 from tests.support.participants.postgres.bank import TwoDatabases
 from tests.support.servers.postgres import gids, query
 
@@ -65,6 +64,9 @@ def titles(url: str) -> list[str]:
 
 def count_checked_out(engine):
     """Count the connections in use of an engine's pool, and of the participants' copies."""
+    # Processes on earlier releases also import this file, but lack that module.
+    from syncpoint.participants.orm.sqlalchemy.participant_pool import _open_pools
+
     copies = [each._pool for each in _open_pools if each.engine.pool is engine.pool]
     return sum(pool.checkedout() for pool in (engine.pool, *copies))
 
