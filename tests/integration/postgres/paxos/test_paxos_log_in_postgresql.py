@@ -20,6 +20,7 @@ from syncpoint.coordinator.stores.evaluation import collect_access_set
 from syncpoint.coordinator.stores.operations import KVTransaction, Put
 from syncpoint.coordinator.stores.paxos import sql
 from syncpoint.coordinator.stores.paxos.messages import Append
+from syncpoint.coordinator.stores.paxos.proposer import BallotView
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.integration.conformance.log_suite import LogHarness
 from tests.integration.postgres.logs import COMMIT, get_schema, open_log_with_harness
@@ -89,9 +90,15 @@ class Writers:
         assert all(reading.record is not None for reading in readings)
 
 
-def find_primary(log: Log, servers: Servers) -> EmbeddedServer:
+async def find_view(log: Log) -> BallotView:
+    """Return the log's ballot. It has none between a failed request and the next one."""
     assert isinstance(log, PaxosLog)
-    view = log._client.proposer.view  # type: ignore[union-attr]
+    (view,) = await until(lambda: try_request(log._client.ensure_view()))
+    return view
+
+
+async def find_primary(log: Log, servers: Servers) -> EmbeddedServer:
+    view = await find_view(log)
     return servers[view.primary]
 
 
@@ -124,7 +131,7 @@ async def test_killed_databases_cost_no_decision(paxos: Servers, url: str) -> No
     """Kill the primary twice, then all databases together, of which one stays down."""
     async with with_writers(url, 2) as (writers, one, _):
         for _ in range(2):
-            victim = find_primary(one, paxos)
+            victim = await find_primary(one, paxos)
             await asyncio.to_thread(victim.kill)
             await writers.wait_for_decisions()
             await asyncio.to_thread(victim.start)
@@ -140,8 +147,8 @@ async def test_stalled_writer_blocks_no_database(paxos: Servers, url: str) -> No
     """The process starts a write at the primary, and then its machine is lost."""
     step = KVTransaction(then=(Put(b"log/key", b"value"),))
     async with with_writers(url) as (writers, log, _):
-        assert isinstance(log, PaxosLog)
-        view, primary = log._client.proposer.view, find_primary(log, paxos)  # type: ignore[union-attr]
+        view = await find_view(log)
+        primary = paxos[view.primary]
         reserve = sql.AcceptorSQL(get_schema(url)).reserve(
             Append(view.ballot, view.known, (step,)), 1, collect_access_set(step)
         )
@@ -163,7 +170,7 @@ async def test_log_survives_crash_behind_transaction_poolers(paxos: Servers, url
             by_poolers = by_poolers.replace(server.address, pooler[0].address)
         by_poolers = by_poolers.replace("/postgres?", "/d0?")
         async with with_writers(by_poolers, 2) as (writers, log, _):
-            victim = find_primary(log, paxos)
+            victim = await find_primary(log, paxos)
             await asyncio.to_thread(victim.kill)
             await writers.wait_for_decisions()
             await asyncio.to_thread(victim.start)
@@ -174,10 +181,10 @@ async def test_log_survives_crash_behind_transaction_poolers(paxos: Servers, url
 
 async def test_unresponsive_primary_is_replaced(paxos: Servers, url: str) -> None:
     async with with_writers(url) as (writers, log, _):
-        victim = find_primary(log, paxos)
+        victim = await find_primary(log, paxos)
         with stopped(victim):
             await writers.wait_for_decisions()
-            assert find_primary(log, paxos) is not victim
+            assert await find_primary(log, paxos) is not victim
         await writers.wait_for_decisions()
         await writers.stop_and_verify(log)
 
@@ -185,7 +192,7 @@ async def test_unresponsive_primary_is_replaced(paxos: Servers, url: str) -> Non
 async def test_saga_search_does_not_read_a_former_primary(paxos: Servers, url: str) -> None:
     """One process keeps its ballot while another replaces the primary and starts a saga."""
     async with open_log_with_harness(url) as (log, log_harness):
-        other, victim = await log_harness.open(), find_primary(log, paxos)
+        other, victim = await log_harness.open(), await find_primary(log, paxos)
         start = SagaStart("order-1", log_harness.draw(), "place", b"")
         with stopped(victim):
             async with asyncio.timeout(60):
