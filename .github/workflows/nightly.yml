@@ -55,7 +55,7 @@ jobs:
           python: ${{ matrix.python }}
           suite: ${{ matrix.part }}
       - run: make test-long PART=${{ matrix.part }}
-        timeout-minutes: 30
+        timeout-minutes: 60
 
   # Syncpoint uses private parts of psycopg, SQLAlchemy and Django, which any release may change.
   latest:

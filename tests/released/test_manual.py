@@ -6,7 +6,8 @@ import pytest
 
 from tests.released.manual import TIMEOUT, assemble_project, run_tests
 from tests.released.versions import HERE, RELEASE_0_4_0, RELEASE_0_5_0, RELEASE_0_6_0, RELEASE_0_7_0
-from tests.support.marks import long
+
+pytestmark = pytest.mark.long
 
 HOWTO = "tests/integration/howto"
 PARTS = {
@@ -65,11 +66,10 @@ PARTS = {
 }
 """The arguments of each run of pytest. An empty `-m` includes the tests that are marked `long`."""
 CASES = [
-    (RELEASE_0_7_0.name, "guides"),
-    *(long(RELEASE_0_7_0.name, part) for part in PARTS if part != "guides"),
-    long(RELEASE_0_6_0.name, "guides"),
-    long(RELEASE_0_5_0.name, "guides"),
-    *(long(RELEASE_0_4_0.name, part) for part in ("guides", "frameworks")),
+    *((RELEASE_0_7_0.name, part) for part in PARTS),
+    (RELEASE_0_6_0.name, "guides"),
+    (RELEASE_0_5_0.name, "guides"),
+    *((RELEASE_0_4_0.name, part) for part in ("guides", "frameworks")),
 ]
 
 

@@ -12,6 +12,7 @@ import pymysql
 import pytest
 
 from tests.integration.howto import page
+from tests.support.marks import long
 from tests.support.servers.postgres import query
 from tests.support.waiting import until_blocking
 
@@ -66,8 +67,10 @@ def check_rotation(rotate: Callable[[str], None], *arguments: str) -> None:
     [
         ("url", ""),
         ("django", ""),
-        *(("engine", driver) for driver in ("+psycopg", "+psycopg2", "+asyncpg")),
-        *(("listener", driver) for driver in ("+psycopg", "+psycopg2", "+asyncpg")),
+        ("engine", "+psycopg"),
+        ("listener", "+psycopg2"),
+        *(long("engine", driver) for driver in ("+psycopg2", "+asyncpg")),
+        *(long("listener", driver) for driver in ("+psycopg", "+asyncpg")),
         ("function", "+asyncpg"),
     ],
 )

@@ -124,7 +124,7 @@ def choose_victim(load: Load, killed: set[int], choice: random.Random) -> int:
         long(GEVENT, "--bind=fd://{}", 3, id="gevent"),
     ],
 )
-@pytest.mark.parametrize("log", ["postgresql", "sqlite"])
+@pytest.mark.parametrize("log", ["postgresql", long("sqlite")])
 def test_killed_worker_leaves_nothing_in_doubt(
     shop: ExampleDatabases, words: Sequence[str], socket_option: str, random_kills: int, log: str
 ) -> None:

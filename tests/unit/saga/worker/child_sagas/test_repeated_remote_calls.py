@@ -14,6 +14,7 @@ from syncpoint import ConfigurationError, Coordinator, Sagas, SagaState, Transac
 from syncpoint.saga.core.model import ChildLinked, ChildStart, JournalEntry
 from syncpoint.saga.journal import codec
 from syncpoint.testing import QUICK, mock_step
+from tests.support.marks import long
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
 
@@ -239,7 +240,7 @@ async def test_deploy_that_adds_the_key_and_drops_an_argument_repeats_no_call(sh
     assert await shop.finish() == ["a"]
 
 
-@pytest.mark.parametrize("earlier_key", [by_order, None])
+@pytest.mark.parametrize("earlier_key", [by_order, long(None)])
 async def test_call_that_was_compensated_without_a_refusal_is_repeated_once(earlier_key, shop):
     async def undo(refund):
         await (await refund.enqueue("a", shop.create_note())).result()
