@@ -5,16 +5,18 @@ from __future__ import annotations
 import asyncio
 import re
 import time
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
+from syncpoint.coordinator.description import decode_description
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import DecisionRecord, UndecodableRecord, scan_all_records
-from syncpoint.coordinator.model import LogId, Xid, id_floor
+from syncpoint.coordinator.model import LogId, Verdict, Xid, id_floor
 from syncpoint.participants.kafka.consumer.offsets import fetch_positions
 from syncpoint.participants.postgres.sql.statements import PostgresBranchToken
 from tests.faults.timing import pace
@@ -41,6 +43,7 @@ from tests.support.servers.kafka import read_visible, stable_offset_lag
 SCAN_INTERVAL = 2.0
 XID_MASK = 0xFFFFFFFF
 """A row's `xmin` is the lower half of its writer's 64-bit transaction id."""
+RELAY_ROUND = "Relay._publish_batch"
 
 
 class Observer:
@@ -54,6 +57,7 @@ class Observer:
         self.identity = ""
         self.last_scan = 0.0
         self.longest_gap = 0.0
+        self.relay_xids: set[int] = set()
 
     async def start(self) -> None:
         self.identity = (await self._log.open()).id
@@ -109,6 +113,7 @@ class Observer:
                 if branch.participant in self._postgresql
             )
             key = (str(record.transaction), str(record.decision.verdict), branches)
+            self.relay_xids.update(find_relay_xids(record))
         known = self._seen.get(key)
         first = scan if known is None else known.first
         self._seen[key] = Recorded(*key, first=first, last=scan)
@@ -117,6 +122,27 @@ class Observer:
 def _number(token: bytes) -> int:
     read = PostgresBranchToken.decode(token)
     return -1 if read is None else read.xid8 & XID_MASK
+
+
+def find_relay_xids(record: DecisionRecord) -> list[int]:
+    """Return the xids of a commit record, if it is that of a relay's round that sent nothing.
+
+    Such a round may take an xid for `OutboxFloor` and change no row, so only the server's commit
+    status shows its outcome. A round that sends records has a delegated decision instead.
+    """
+    name = decode_description(record.description).name
+    if name != RELAY_ROUND or record.decision.verdict is not Verdict.COMMIT:
+        return []
+    tokens = (PostgresBranchToken.decode(branch.token) for branch in record.decision.branches)
+    return [token.xid8 for token in tokens if token and token.xid8]
+
+
+def select_committed(xids: Collection[int]) -> str:
+    """Return a query for those of the xids that have committed, in the form of an `xmin`."""
+    return (
+        f"SELECT xid & {XID_MASK} FROM unnest(ARRAY{list(xids)}::bigint[]) AS xid "
+        "WHERE txid_status(xid) = 'committed'"
+    )
 
 
 def _add_writer(record: Recorded, xid: int) -> Recorded:
@@ -157,6 +183,7 @@ async def collect(stage: TortureEnvironment, observer: Observer, **counted: Any)
     )
     if stage.options.outbox:
         rows = await stage.postgresql.query("SELECT DISTINCT xmin::text::bigint FROM outbox_change")
+        rows += await stage.postgresql.query(select_committed(observer.relay_xids))
         writers = tuple(writer for (writer,) in rows)
         final_state = msgspec.structs.replace(final_state, other_writers=writers)
     if stage.options.is_stock:

@@ -360,7 +360,7 @@ class FinalState(msgspec.Struct, frozen=True, kw_only=True):
     waiting: str = ""
     """The run's open Kafka transactions, and anything else that blocks readers."""
     other_writers: tuple[int, ...] = ()
-    """The first database's xids of the commits that changed its outbox or inserted a record."""
+    """The first database's committed xids of relays, and of writers of its outbox or its log."""
     is_outbox_stalled: bool = False
     """Whether the clients' relays failed to publish the backlog after the faults."""
     relay_exit: int = 0
