@@ -20,6 +20,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 
 import msgspec
 import pytest
@@ -43,10 +44,10 @@ PAUSE_MAX = 0.5
 
 def skew_clock(seconds: float) -> None:
     """Shift the wall clock of this process."""
-    # A client on an earlier release is never skewed, and cannot import this.
-    from tests.support.system_clock import follow_patched_time
+    with suppress(ImportError, AttributeError):  # early releases have no `system_ms`
+        from tests.support.system_clock import follow_patched_time
 
-    follow_patched_time(pytest.MonkeyPatch())
+        follow_patched_time(pytest.MonkeyPatch())
     real_time_ns = time.time_ns
     time.time_ns = lambda: real_time_ns() + int(seconds * 1e9)
     time.time = lambda: time.time_ns() / 1e9
