@@ -6,12 +6,17 @@ import pytest
 
 from tests.released.manual import TIMEOUT, assemble_project, run_tests
 from tests.released.versions import HERE, RELEASE_0_4_0, RELEASE_0_5_0, RELEASE_0_6_0, RELEASE_0_7_0
-
-pytestmark = pytest.mark.long
+from tests.support.marks import long
 
 HOWTO = "tests/integration/howto"
+README = (
+    "tests/integration/commands/test_demo.py::test_readme_example_runs",
+    "tests/repository/docs/test_readme.py::test_readme_saga_prints_documented_output",
+)
 PARTS = {
+    "readme": README,
     "guides": (
+        *README,
         f"{HOWTO}/test_examples.py",
         f"{HOWTO}/test_fastapi.py",
         f"{HOWTO}/test_django.py::test_django_asgi_serves_sync_and_async_views",
@@ -21,14 +26,12 @@ PARTS = {
         f"{HOWTO}/test_saga_pages.py",
         f"{HOWTO}/test_script.py",
         f"{HOWTO}/test_transactions_page.py",
-        "tests/integration/commands/test_demo.py::test_readme_example_runs",
         "tests/integration/kafka/test_consumer.py"
         "::test_consume_example_stores_orders_and_forwards_invalid_ones",
         "tests/integration/mysql/test_mysql_page.py",
         "tests/integration/processes/test_saga_examples.py",
         "tests/integration/sagas/test_schedules.py::test_manual_example_sends_invoices_each_night",
         "tests/integration/stores/test_limits_on_logs.py::test_limit_example_of_manual_runs",
-        "tests/repository/docs/test_readme.py::test_readme_saga_prints_documented_output",
         "tests/unit/saga/worker/steps/test_step_information.py::test_guide_example_passes_on_header",
     ),
     "frameworks": (
@@ -66,10 +69,11 @@ PARTS = {
 }
 """The arguments of each run of pytest. An empty `-m` includes the tests that are marked `long`."""
 CASES = [
-    *((RELEASE_0_7_0.name, part) for part in PARTS),
-    (RELEASE_0_6_0.name, "guides"),
-    (RELEASE_0_5_0.name, "guides"),
-    *((RELEASE_0_4_0.name, part) for part in ("guides", "frameworks")),
+    (RELEASE_0_7_0.name, "readme"),
+    *(long(RELEASE_0_7_0.name, part) for part in PARTS if part != "readme"),
+    long(RELEASE_0_6_0.name, "guides"),
+    long(RELEASE_0_5_0.name, "guides"),
+    *(long(RELEASE_0_4_0.name, part) for part in ("guides", "frameworks")),
 ]
 
 

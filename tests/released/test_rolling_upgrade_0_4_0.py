@@ -26,8 +26,7 @@ def versions(request, release, present):
     return (release, present) if request.param == "upgrade" else (present, release)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("log_url", BACKENDS, indirect=True)
+@pytest.mark.parametrize("log_url", long_except(BACKENDS, "etcd"), indirect=True)
 def test_bakery_of_killed_version_is_finished(versions, log_url, tmp_path):
     writer, finisher = versions
     bakery = Bakery(tmp_path, log_url)

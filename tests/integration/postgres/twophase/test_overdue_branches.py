@@ -16,7 +16,6 @@ from syncpoint import Coordinator, Settings, TransactionAborted
 from syncpoint.coordinator.model import FINISHED, VoteKind
 from syncpoint.participants.postgres.sql import time_limits
 from syncpoint.postgres import PostgreSQL
-from tests.support.marks import long
 from tests.support.participants.postgres.bank import SLOW, TAKE
 from tests.support.participants.postgres.branches import BALANCE, run_in_branch, set_deadline
 from tests.support.participants.postgres.clients import KINDS, Client, open_client
@@ -86,7 +85,7 @@ async def test_overdue_holder_waiters_and_running_statement_end(url):
         assert query(url, f"{BALANCE} FOR UPDATE") == [(100,)]
 
 
-@pytest.mark.parametrize("route", ["direct", long("pgbouncer")])
+@pytest.mark.parametrize("route", ["direct", "pgbouncer"])
 async def test_overdue_branch_ends_on_every_client(url, route):
     def has_ended(number):
         return (number,) not in query(url, ADVISORY_LOCKS)
@@ -171,7 +170,7 @@ async def test_sweep_ends_only_overdue_branches_of_its_log(url):
         assert count_transactions(url, older_than=LIMIT) == 3
 
 
-@pytest.mark.parametrize("ending", ["prepare", long("rollback")])
+@pytest.mark.parametrize("ending", ["prepare", "rollback"])
 async def test_limit_does_not_reach_next_transaction_of_session(url, ending):
     async with open_service(url, pool_size=1) as (coordinator, accounts):
         with server_limit(LIMIT):
