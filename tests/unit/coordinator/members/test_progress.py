@@ -379,10 +379,15 @@ BOUNDS = {
 }
 
 
+def is_sample(duty, fault) -> bool:
+    """Select each quick duty and each fault at least once."""
+    return BOUNDS[duty][fault] == PROMPT and (fault == "login" or duty in (decided_crash, queue))
+
+
 @pytest.mark.parametrize(
     ("duty", "fault", "seconds"),
     [
-        pytest.param(duty, fault, seconds, marks=[pytest.mark.long] if seconds > PROMPT else [])
+        pytest.param(duty, fault, seconds, marks=[] if is_sample(duty, fault) else pytest.mark.long)
         for duty, bounds in BOUNDS.items()
         for fault, seconds in bounds.items()
     ],
