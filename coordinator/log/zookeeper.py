@@ -22,6 +22,8 @@ from .kv.unidentified import UnidentifiedStoreLog
 
 _TIMEOUT = 2.0
 _MIN_VERSION = (3, 8)
+_MIN_DURABLE_VERSION = (3, 9, 4)
+"""Earlier servers can lose acknowledged writes if the leader fails while a follower catches up."""
 _NODE_WARNING_THRESHOLD = 1_000_000
 """At 600 bytes each, this many znodes fill more than half of a server's default heap."""
 
@@ -67,12 +69,15 @@ def evaluate_statuses(results: Mapping[str, StatusResult]) -> Iterator[Finding]:
         endpoint: value for endpoint, value in results.items() if isinstance(value, ZooKeeperStatus)
     }
     for endpoint, status in statuses.items():
+        version = ".".join(map(str, status.version))
         if status.version < _MIN_VERSION:
-            version = ".".join(map(str, status.version))
             message = f"{endpoint} is ZooKeeper {version}: a log needs 3.8 or later"
             yield must_change(
                 "version", message, "upgrade it, or use another location in the log's URL"
             )
+        elif status.version < _MIN_DURABLE_VERSION and status.mode != "standalone":
+            message = f"{endpoint} is ZooKeeper {version}, which can lose decisions in an election"
+            yield Finding("version", Level.NOTE, message, "upgrade it to 3.9.4 or later")
     if any(status.mode == "standalone" for status in statuses.values()):
         message = "a single server holds the log: it is lost with that machine"
         yield Finding("servers", Level.NOTE, message, "run three servers on separate machines")

@@ -554,7 +554,7 @@ async def _wait_for_responses(
     return [future.result() for future in futures]
 
 
-_VERSION = re.compile(r"^Zookeeper version: (\d+)\.(\d+)[.\d]*", re.MULTILINE)
+_VERSION = re.compile(r"^Zookeeper version: (\d+(?:\.\d+)+)", re.MULTILINE)
 _MODE = re.compile(r"^Mode: (.+?)\s*$", re.MULTILINE)
 _NODES = re.compile(r"^Node count: (\d+)", re.MULTILINE)
 _MAX_RESPONSE_BYTES = 65536
@@ -563,7 +563,7 @@ _MAX_RESPONSE_BYTES = 65536
 class ZooKeeperStatus(msgspec.Struct, frozen=True):
     """A server's status. `mode` is leader, follower, observer, standalone or read-only."""
 
-    version: tuple[int, int]
+    version: tuple[int, ...]
     mode: str
     nodes: int
 
@@ -574,7 +574,7 @@ def parse_status(response: str) -> ZooKeeperStatus | None:
     if version is None or mode is None:
         return None
     count = int(nodes[1]) if nodes else 0
-    return ZooKeeperStatus((int(version[1]), int(version[2])), mode[1], count)
+    return ZooKeeperStatus(tuple(map(int, version[1].split("."))), mode[1], count)
 
 
 async def query_status(endpoint: str, url: ZooKeeperURL, seconds: float) -> ZooKeeperStatus | None:

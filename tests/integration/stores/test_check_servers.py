@@ -57,9 +57,9 @@ def test_check_evaluates_zookeeper_statuses() -> None:
         "Zookeeper version: 3.6.3--6401e4, built on 04/08/2021\nMode: leader\nNode count: 7\n"
     )
     old = parse_status(response)
-    assert old == ZooKeeperStatus((3, 6), "leader", 7)
+    assert old == ZooKeeperStatus((3, 6, 3), "leader", 7)
     assert parse_status("This ZooKeeper instance is not currently serving requests\n") is None
-    full = ZooKeeperStatus((3, 9), "follower", 2_000_000)
+    full = ZooKeeperStatus((3, 9, 4), "follower", 2_000_000)
     statuses = {"a:2181": old, "b:2181": full, "c:2181": "refused", "d:2181": None}
     unreachable, version, servers, space = of_zookeeper.evaluate_statuses(statuses)
     assert unreachable.level is Level.NOTE
@@ -78,3 +78,20 @@ def test_check_evaluates_consul_servers() -> None:
     assert version.level is Level.MUST_CHANGE
     assert "waits 5 s" in slow.message
     assert [finding.subject for finding in of_consul.evaluate_servers(three, None)] == ["servers"]
+
+
+def test_zookeeper_that_can_lose_writes_is_noted() -> None:
+    servers = {
+        "3.8.7": "leader",
+        "3.9.3": "follower",
+        "3.9.4": "follower",
+        "3.10.0": "follower",
+        "3.8.0": "standalone",
+    }
+    statuses = {
+        version: parse_status(f"Zookeeper version: {version}-9085db9, built\nMode: {mode}\n")
+        for version, mode in servers.items()
+    }
+    findings = [each for each in of_zookeeper.evaluate_statuses(statuses) if "3.9.4" in each.fix]
+    assert [each.message.split()[0] for each in findings] == ["3.8.7", "3.9.3"]
+    assert all(each.level is Level.NOTE for each in findings)

@@ -1,6 +1,7 @@
 """Real ZooKeeper servers: a single one shared by the test session, or a cluster.
 
-They run Debian's package, unpacked into the user's cache, on the Java that Kafka's tests use.
+They run Apache's jars, as pinned in `zookeeper_jars.txt`, on the Java that Kafka's tests use.
+Debian's package is too old: before 3.9.4, an election can lose acknowledged writes.
 """
 
 from __future__ import annotations
@@ -15,25 +16,30 @@ from pathlib import Path
 
 import pytest
 
-from syncpoint.coordinator.embedded import downloads
 from syncpoint.coordinator.embedded.process import ClusterNode, EmbeddedCluster, free_ports
 from syncpoint.coordinator.runtime.posix import cache_directory, exclusive_file_lock
-from syncpoint.participants.kafka.embedded.java import find_java
+from syncpoint.participants.kafka.embedded.java import _download, find_java, required_jars
 from tests.support.servers.leader import wait_for_leader
 
 VARIABLE = "SYNCPOINT_ZOOKEEPER_JARS"
+VERSION = "3.9.4"
+_MANIFEST = Path(__file__).with_name("zookeeper_jars.txt")
 
 
 def find_jars() -> Path:
-    """Return the directory of ZooKeeper's jars, unpacking them if necessary."""
+    """Return the directory of ZooKeeper's jars, downloading them if necessary."""
     if override := os.environ.get(VARIABLE):
         return Path(override)
-    target = cache_directory() / "zookeeper-debian"
-    with exclusive_file_lock(target.with_suffix(".lock")):
+    target = cache_directory() / f"zookeeper-{VERSION}"
+    with exclusive_file_lock(target.with_name(f"{target.name}.lock")):
         if not target.exists():
             with tempfile.TemporaryDirectory(dir=target.parent) as fresh:
-                downloads.unpack_debian_package("libzookeeper-java", Path(fresh)).rename(target)
-    return target / "usr" / "share" / "java"
+                staging = Path(fresh, "jars")
+                staging.mkdir()
+                for jar in required_jars(_MANIFEST):
+                    _download(jar, staging)
+                staging.rename(target)
+    return target
 
 
 class ZooKeeperServer(ClusterNode):
