@@ -23,7 +23,10 @@ from .kv.unidentified import UnidentifiedStoreLog
 _TIMEOUT = 2.0
 _MIN_VERSION = (3, 8)
 _MIN_DURABLE_VERSION = (3, 9, 4)
-"""Earlier servers can lose acknowledged writes if the leader fails while a follower catches up."""
+"""Earlier servers can lose acknowledged writes if the leader fails while a follower catches up.
+
+In 3.9.3, a follower that has caught up can instead pass on a gap in its log.
+"""
 _NODE_WARNING_THRESHOLD = 1_000_000
 """At 600 bytes each, this many znodes fill more than half of a server's default heap."""
 
@@ -71,7 +74,7 @@ def evaluate_statuses(results: Mapping[str, StatusResult]) -> Iterator[Finding]:
     for endpoint, status in statuses.items():
         version = ".".join(map(str, status.version))
         if status.version < _MIN_VERSION:
-            message = f"{endpoint} is ZooKeeper {version}: a log needs 3.8 or later"
+            message = f"{endpoint} is ZooKeeper {version}: a log needs 3.9.4 or later"
             yield must_change(
                 "version", message, "upgrade it, or use another location in the log's URL"
             )

@@ -539,7 +539,7 @@ class ZooKeeperStore(ChunkedStore):
                 "administrator create it with all rights for this user"
             )
         if error == messages.UNIMPLEMENTED:
-            return ConfigurationError("this ZooKeeper is too old: a log needs 3.8 or later")
+            return ConfigurationError("this ZooKeeper is too old: a log needs 3.9.4 or later")
         if error == messages.QUOTA_EXCEEDED:
             return LogFull(f"the quota of {self._paths.root} in ZooKeeper is reached: raise it")
         return LogUnavailable(f"ZooKeeper answered with error {error}")

@@ -3,26 +3,32 @@
 from __future__ import annotations
 
 import asyncio
-import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from syncpoint.coordinator.log.base import Proposal, Recorded
 from tests.integration.postgres.logs import COMMIT, open_log_with_harness
 from tests.support.servers.zookeeper import EmbeddedZooKeeper
-from tests.support.waiting import PATIENCE, until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.long
 
 
-def kill_when_follower_has_new_epoch(leader, follower):
-    """The follower applies the missing writes milliseconds later, so this polls without a pause."""
-    file = follower._directory / "data" / "version-2" / "currentEpoch"
-    epoch = file.read_text()
-    deadline = time.monotonic() + PATIENCE
-    while file.read_text() == epoch:
-        assert time.monotonic() < deadline
-    leader.kill()
+def read_epoch(server):
+    return (server._directory / "data" / "version-2" / "currentEpoch").read_text()
+
+
+def kill_leader_while_follower_starts(leader, follower, paused):
+    """Kill the leader as soon as the follower has its new epoch, and resume the third server."""
+    epoch = read_epoch(follower)
+    with ThreadPoolExecutor(1) as threads:
+        starting = threads.submit(follower.start)
+        while read_epoch(follower) == epoch and not starting.done():
+            pass  # the follower applies the missing writes only milliseconds later
+        leader.kill()
+        paused.resume()
+        starting.result()
 
 
 async def test_decisions_survive_leader_crash_while_follower_catches_up():
@@ -35,12 +41,9 @@ async def test_decisions_survive_leader_crash_while_follower_catches_up():
             for transaction in transactions:
                 assert isinstance(await log.propose(Proposal(transaction, COMMIT)), Recorded)
         other.pause()
-        await until(lambda: not leader.serves)
+        await until(lambda: b"not currently serving" in leader.fetch_status())
 
-        starting = asyncio.create_task(asyncio.to_thread(lagging.start))
-        await asyncio.to_thread(kill_when_follower_has_new_epoch, leader, lagging)
-        other.resume()
-        await starting
+        await asyncio.to_thread(kill_leader_while_follower_starts, leader, lagging, other)
         await until(lambda: lagging.is_leader and other.serves)
 
         async with open_log_with_harness(f"zookeeper://{other.address}/shop") as (log, _):

@@ -24,6 +24,7 @@ from tests.support.servers.leader import wait_for_leader
 VARIABLE = "SYNCPOINT_ZOOKEEPER_JARS"
 VERSION = "3.9.4"
 _MANIFEST = Path(__file__).with_name("zookeeper_jars.txt")
+_LOG_LEVEL = "-Dorg.slf4j.simpleLogger.defaultLogLevel=error"
 
 
 def find_jars() -> Path:
@@ -107,7 +108,8 @@ class EmbeddedZooKeeper(EmbeddedCluster[ZooKeeperServer]):
 
     def _command(self, server: ZooKeeperServer) -> Sequence[str]:
         main = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
-        return [find_java().program, *self.flags, "-cp", f"{self._jars}/*", main, "zoo.cfg"]
+        options = [*self.flags, _LOG_LEVEL, "-cp", f"{self._jars}/*"]
+        return [find_java().program, *options, main, "zoo.cfg"]
 
     def _wait_until_ready(self, servers: Sequence[ZooKeeperServer], deadline: float) -> None:
         for server in servers:
