@@ -47,7 +47,7 @@ async def test_zookeeper_without_required_request_is_too_old(zookeeper: Embedded
     client = ZooKeeperStore(ZooKeeperURL.parse(zookeeper.url(new_prefix())))
     await client.open()
     error, _ = await client._request(ZooKeeperOperation(222, b""), 5.0)
-    with pytest.raises(ConfigurationError, match=r"too old: a log needs 3\.8"):
+    with pytest.raises(ConfigurationError, match=r"too old: a log needs 3\.9\.4"):
         client._check(error)
     await client.close()
 
