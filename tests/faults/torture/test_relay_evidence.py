@@ -8,7 +8,7 @@ from syncpoint.participants.kafka.relay import rounds
 from tests.faults.torture.databases import OUTBOX_AUDIT
 from tests.faults.torture.evidence import find_relay_xids, select_committed
 from tests.support.participants.kafka.outbox import TABLE, Shop, create_outbox_table
-from tests.support.servers.postgres import query
+from tests.support.servers.postgres import new_database, query
 
 INSERT = f"INSERT INTO {TABLE} (participant, topic, ordered) VALUES ('events', 'orders', true)"
 
@@ -18,7 +18,8 @@ async def read_records(shop):
     return [record async for record in scan_all_records(log, unfinished_only=False)]
 
 
-async def test_round_behind_prepared_writer_commits_without_rows(database, monkeypatch):
+async def test_round_behind_prepared_writer_commits_without_rows(postgres_server, monkeypatch):
+    database = new_database(postgres_server)  # the shared one would keep the audit function
     monkeypatch.setattr(rounds, "SINGLE_PASS_WAIT_SECONDS", 0)
     shop = Shop(create_outbox_table(database, ordered=True))
     query(database, OUTBOX_AUDIT)
