@@ -16,7 +16,8 @@ start records, and for a state filter journals, until the page is full. With a p
 
 `--search` measures only searches by a value in the arguments, for which the client reads the start
 records on every log. The rows `box=` include the other lookups of the search box, in a log without
-transactions. It exits 1 if one takes more than two seconds on SQLite or PostgreSQL.
+transactions. It exits 1 if one takes more than two seconds on SQLite or PostgreSQL. The baseline is
+`ILIKE` on a PostgreSQL table of the same arguments, which also matches field names and secrets.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ from contextlib import ExitStack, aclosing, asynccontextmanager, suppress
 from pathlib import Path
 
 import msgspec
+import psycopg
 
 from benchmarks.log_scale import start_store
 from syncpoint import Coordinator
@@ -45,6 +47,7 @@ from syncpoint.coordinator.log.kv.copy import import_log
 from syncpoint.coordinator.log.sqlite.copy import KEYSPACE, open_importer
 from syncpoint.coordinator.model import LogId, id_floor
 from syncpoint.coordinator.values import stored
+from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.saga.journal.listing import select_sagas
 from tests.support.coordinator.job_costs import DAY_MS, Cost, counting_proxies, write_in_bulk
 from tests.support.saga.many_sagas import StoredSaga, saga_puts
@@ -202,6 +205,24 @@ def measure_command(config: Path, kind: str, rounds: int) -> None:
         print(f"| {kind} | new process, {' '.join(options)} | | {seconds:.2f} | {cpu:.2f} | | |")
 
 
+def measure_baseline(size: int, rounds: int) -> None:
+    """Print the time of a hand-written search for a common value and for a missing one."""
+    query = "SELECT * FROM sagas WHERE arguments ILIKE %s ORDER BY number DESC LIMIT %s"
+    with EmbeddedServer() as server, psycopg.connect(server.url(), autocommit=True) as connection:
+        connection.execute("CREATE TABLE sagas (number int PRIMARY KEY, arguments text)")
+        with connection.cursor().copy("COPY sagas FROM STDIN") as copy:
+            for number in range(size):
+                copy.write_row((number, build_arguments(number).decode()))
+        connection.execute("VACUUM ANALYZE sagas")
+        for value in ("globex", "nobody"):
+            times = []
+            for _ in range(rounds):
+                began = time.perf_counter()
+                rows = connection.execute(query, (f"%{value}%", PAGE_SIZE)).fetchall()
+                times.append(time.perf_counter() - began)
+            print(f"| baseline | containing={value} | {len(rows)} | {min(times):.4f} | | | |")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.listing_scale")
     parser.add_argument("--logs", default="sqlite,postgresql")
@@ -213,6 +234,8 @@ def main() -> None:
     slowest = 0.0
     print("| log | filter | sagas | seconds | client CPU | server CPU | MB read |")
     print("|---" * 7 + "|")
+    if options.search:
+        measure_baseline(options.size, options.rounds)
     for kind in options.logs.split(","):
         with ExitStack() as stack:
             directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
