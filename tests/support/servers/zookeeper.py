@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from syncpoint import ConfigurationError
 from syncpoint.coordinator.embedded.process import ClusterNode, EmbeddedCluster, free_ports
 from syncpoint.coordinator.runtime.posix import cache_directory, exclusive_file_lock
 from syncpoint.participants.kafka.embedded.java import _download, find_java, required_jars
@@ -38,7 +39,13 @@ def find_jars() -> Path:
                 staging = Path(fresh, "jars")
                 staging.mkdir()
                 for jar in required_jars(_MANIFEST):
-                    _download(jar, staging)
+                    try:
+                        _download(jar, staging)
+                    except ConfigurationError as error:  # its advice is about Kafka
+                        raise ConfigurationError(
+                            f"{jar} cannot be downloaded: {error.__cause__ or 'wrong checksum'}: "
+                            f"try again, or set {VARIABLE} to the `lib` directory of ZooKeeper"
+                        ) from error
                 staging.rename(target)
     return target
 
