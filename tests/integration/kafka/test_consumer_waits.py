@@ -78,9 +78,12 @@ class Shop:
         return service
 
     async def count_rows(self, record):
-        async with await psycopg.AsyncConnection.connect(self.database) as connection:
+        connection = await psycopg.AsyncConnection.connect(self.database)
+        try:
             rows = await connection.execute("SELECT FROM placed")
             self.seen.setdefault(record.value.decode(), rows.rowcount)
+        finally:  # `async with` would leave it open if cancelled during its commit
+            await connection.close()
 
     @asynccontextmanager
     async def keep_prepared(self, service, send):
