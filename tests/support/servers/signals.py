@@ -1,9 +1,13 @@
-"""Suspend and resume processes. Each suspension returns only when the process has stopped."""
+"""Suspend, resume and kill processes. A suspension or kill returns once it has taken effect."""
 
 from __future__ import annotations
 
+import os
+import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
+
+import psycopg
 
 from syncpoint.coordinator.embedded.process import (
     child_pids,
@@ -13,8 +17,18 @@ from syncpoint.coordinator.embedded.process import (
 )
 from syncpoint.coordinator.embedded.process import resume_processes as resume
 from syncpoint.participants.postgres.embedded import EmbeddedServer
+from tests.support.servers.postgres import query
+from tests.support.waiting import until_blocking
 
-__all__ = ["child_pids", "is_process_stopped", "pause", "resume", "stopped", "suspend_process"]
+__all__ = [
+    "child_pids",
+    "is_process_stopped",
+    "kill_backend",
+    "pause",
+    "resume",
+    "stopped",
+    "suspend_process",
+]
 
 
 def pause(server: EmbeddedServer) -> list[int]:
@@ -31,3 +45,24 @@ def stopped(server: EmbeddedServer) -> Iterator[list[int]]:
         yield processes
     finally:
         resume(processes)
+
+
+def kill_backend(server: EmbeddedServer, process_id: int) -> None:
+    """SIGKILL a backend, and wait until the server has finished crash recovery.
+
+    The server accepts connections until the postmaster notices the exit, which can be after the
+    backend's socket has closed. Only a new checkpointer proves that it has restarted.
+    """
+    checkpointer = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'"
+    ((former,),) = query(server.url(), checkpointer)
+    replacement = f"{checkpointer} AND pid <> {former} AND NOT pg_is_in_recovery()"
+
+    def has_recovered() -> bool:
+        try:
+            return bool(query(server.url(), replacement))
+        except psycopg.OperationalError:
+            return False
+
+    assert process_id in child_pids(server.process_id)
+    os.kill(process_id, signal.SIGKILL)
+    until_blocking(has_recovered)

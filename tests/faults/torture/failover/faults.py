@@ -18,9 +18,7 @@ in progress, and go ahead after `AIM_TIMEOUT` if that moment does not come.
 
 from __future__ import annotations
 
-import os
 import random
-import signal
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -28,7 +26,6 @@ from dataclasses import dataclass
 
 import psycopg
 
-from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.faults.timing import holds_within_blocking, pace_blocking
 from tests.faults.torture.failover.model import COMMIT_LOCK_KEY
 from tests.faults.torture.failover.processes import Client, paused
@@ -37,10 +34,9 @@ from tests.faults.torture.failover.servers import (
     Member,
     Pair,
     Topology,
-    wait_for_row,
 )
+from tests.support.servers import signals
 from tests.support.servers.postgres import query
-from tests.support.servers.signals import child_pids
 
 AIM_TIMEOUT = 5.0
 TAKEOVER_SECONDS = 4.0
@@ -137,21 +133,12 @@ def promote_cut_off(context: Context) -> str:
     return f"{name}, waits ended by {method}"
 
 
-def _kill_backend(server: EmbeddedServer, process_id: int) -> None:
-    """SIGKILL a backend and wait until the server has finished crash recovery."""
-    checkpointer = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'"
-    ((former,),) = query(server.url(), checkpointer)
-    assert process_id in child_pids(server.process_id)
-    os.kill(process_id, signal.SIGKILL)
-    wait_for_row(server, f"{checkpointer} AND pid <> {former} AND NOT pg_is_in_recovery()")
-
-
 def kill_backend(context: Context) -> str:
     """Crash a server of the log, or `accounts`, at a random moment."""
     topology = context.topology
     server = context.draw.choice([*(pair.primary for pair in topology.pairs), *topology.members])
     with psycopg.connect(server.url(), autocommit=True) as connection:
-        _kill_backend(server, connection.info.backend_pid)
+        signals.kill_backend(server, connection.info.backend_pid)
     return server.address
 
 
@@ -168,7 +155,7 @@ def kill_commit(context: Context) -> str:
         )
         count = len(lock_holder.execute(held).fetchall())
         with paused(context.clients):
-            _kill_backend(server, lock_holder.info.backend_pid)
+            signals.kill_backend(server, lock_holder.info.backend_pid)
             query(server.url(), "BEGIN; SELECT pg_current_xact_id(); COMMIT;" * 50)
     return f"ledger, during {count} commits"
 

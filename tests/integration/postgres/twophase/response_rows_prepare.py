@@ -8,8 +8,6 @@ same response, an error on a live connection.
 from __future__ import annotations
 
 import asyncio
-import os
-import signal
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -35,6 +33,7 @@ from tests.support.participants.postgres.branches import run_in_branch as begun
 from tests.support.participants.postgres.confirmations import confirming
 from tests.support.participants.postgres.reply_harness import SLOTS, ReplyHarness, ReplyTable
 from tests.support.servers.postgres import query
+from tests.support.servers.signals import kill_backend
 from tests.support.waiting import until
 
 PREPARE = ReplyTable()
@@ -294,18 +293,7 @@ async def terminated(harness: ReplyHarness) -> None:
 async def server_crashed(harness: ReplyHarness) -> None:
     async with in_doubt(harness):
         with psycopg.connect(harness.url) as victim:
-            os.kill(victim.info.backend_pid, signal.SIGKILL)
-            with pytest.raises(psycopg.OperationalError):
-                victim.execute("SELECT pg_sleep(10)")
-        await until(lambda: is_up(harness.url))
-
-
-def is_up(url: str) -> bool:
-    try:
-        query(url, "SELECT 1")
-    except psycopg.OperationalError:
-        return False
-    return True
+            await asyncio.to_thread(kill_backend, harness.server, victim.info.backend_pid)
 
 
 @PREPARE.row("57P01 raised on a connection that lives: in doubt all the same")

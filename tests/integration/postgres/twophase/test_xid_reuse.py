@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import signal
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, suppress
 
@@ -30,6 +28,7 @@ from tests.support.proxy import Fault, Proxy
 from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import DATABASE, clean_database, gids, query
 from tests.support.servers.replicas import BaseBackup, Standby
+from tests.support.servers.signals import kill_backend
 from tests.support.waiting import until, until_blocking
 
 XID = "SELECT pg_current_xact_id()::text"
@@ -61,12 +60,6 @@ async def opened(server: EmbeddedServer, route: str) -> AsyncIterator[tuple[Post
             pooler.close()
 
 
-def is_up(server: EmbeddedServer) -> bool:
-    with suppress(psycopg.OperationalError):
-        return bool(query(server.url(), "SELECT 1"))
-    return False
-
-
 def commit_xids_through(server: EmbeddedServer, xid: int) -> None:
     while int(str(query(server.url(), XID)[0][0])) < xid:
         pass
@@ -78,11 +71,7 @@ async def crash_and_reuse_xid(server: EmbeddedServer, proxy: Proxy, crash: str) 
     ((pid, xid),) = query(server.url(), SLEEPING)
     proxy.black_hole()
     if crash == "backend":
-        with psycopg.connect(server.url(), autocommit=True) as witness:
-            os.kill(int(str(pid)), signal.SIGKILL)
-            with pytest.raises(psycopg.OperationalError):
-                witness.execute("SELECT pg_sleep(20)")
-        await until(lambda: is_up(server))
+        await asyncio.to_thread(kill_backend, server, int(str(pid)))
     else:
         server.stop("immediate")
         server.start()
