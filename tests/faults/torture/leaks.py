@@ -22,6 +22,7 @@ import psycopg
 from msgspec.structs import replace
 
 from syncpoint import Coordinator
+from syncpoint.coordinator.engine.participants import ParticipantRegistry
 from syncpoint.kafka import Kafka
 from syncpoint.participants.kafka.client.pool import MAX_CONNECTIONS
 from syncpoint.participants.kafka.embedded import Brokers
@@ -79,8 +80,8 @@ def find_growth(samples: Sequence[UsageSample], *, is_alone: bool = True) -> lis
         growth.append(f"objects from {first.objects} to {last.objects}")
     if last.sockets > max(first.sockets, MAX_SOCKETS):
         growth.append(f"sockets from {first.sockets} to {last.sockets}")
-    if last.tasks > max(first.tasks, MAX_TASKS):
-        growth.append(f"tasks from {first.tasks} to {last.tasks}")
+    if last.tasks > MAX_TASKS:
+        growth.append(f"tasks from {first.tasks} to {last.tasks}, above {MAX_TASKS}")
     if (last.remembered or 0) > (first.remembered or 0) + MAX_ID_GROWTH:
         growth.append(f"transactional ids from {first.remembered} to {last.remembered}")
     if last.open:
@@ -149,8 +150,8 @@ async def _sample(transactions: int, servers: str, url: str, before: set[str]) -
     tasks, still_open = -1, {""}
     with suppress(TimeoutError):
         async with asyncio.timeout(SETTLE_TIMEOUT):
-            while tasks != len(asyncio.all_tasks()) or still_open:
-                tasks = len(asyncio.all_tasks())
+            while tasks != _tasks() or still_open:
+                tasks = _tasks()
                 await pace(0.1)
                 still_open = await ids_in_states(servers, *OPEN_STATES) - before
     gc.collect()
@@ -163,6 +164,12 @@ async def _sample(transactions: int, servers: str, url: str, before: set[str]) -
         open=len(still_open),
         prepared=_prepared(url),
     )
+
+
+def _tasks() -> int:
+    """Count the tasks, except for a delayed part of the start that only a long run outlasts."""
+    delayed = ParticipantRegistry.confirm_keys.__qualname__
+    return sum(task.get_coro().__qualname__ != delayed for task in asyncio.all_tasks())
 
 
 def _prepared(url: str) -> int:

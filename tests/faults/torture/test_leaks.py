@@ -67,3 +67,8 @@ def test_leak_check_reports_each_kind_of_growth(
     last = replace(FIRST, transactions=20_000)
     assert find_growth([FIRST, replace(last, **{field: allowed})]) == []
     assert len(find_growth([FIRST, replace(last, **{field: too_much})])) == 1
+
+
+def test_leak_check_reports_task_that_exceeds_the_limit_from_the_start() -> None:
+    sample = replace(FIRST, tasks=22)
+    assert find_growth([sample, sample]) == ["tasks from 22 to 22, above 21"]
