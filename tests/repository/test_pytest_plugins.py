@@ -42,6 +42,23 @@ def test_hang():
     asyncio.run(hang())
 """
 
+HANGING_FIXTURE = """
+import signal, pytest
+
+pytestmark = pytest.mark.xdist_group("server")
+
+@pytest.fixture
+def server():
+    signal.raise_signal(signal.SIGALRM)
+
+def test_breaks_server():
+    raise RuntimeError("the cause")
+
+@pytest.mark.parametrize("number", range(5))
+def test_uses_server(server, number):
+    pass
+"""
+
 CONFTEST = """
 import os, pathlib, pytest
 
@@ -75,6 +92,18 @@ def test_timeout_reports_await_chains_of_all_loops(tmp_path: Path) -> None:
         ["hang", "__aexit__", "closing", "innermost", "wait"],
         ["in_other_thread", "innermost", "wait"],
     ]
+
+
+@pytest.mark.parametrize(("workers", "code"), [("0", 1), ("2", 2)])
+def test_timeout_ends_run_and_reports_earlier_failure(
+    tmp_path: Path, workers: str, code: int
+) -> None:
+    (tmp_path / "test_hang.py").write_text(HANGING_FIXTURE)
+    options = ("--timeout=3600", "-n", workers, "--dist", "loadgroup")
+    output = run_pytest(tmp_path, "-p", "tests.support.task_stacks", *options, code=code)
+    assert "RuntimeError: the cause" in output
+    assert "stopping after the timeout of test_hang.py::test_uses_server[0]" in output
+    assert "1 failed, 1 error" in output
 
 
 def test_kafka_modules_run_first_in_one_worker_which_then_stops_broker(tmp_path: Path) -> None:

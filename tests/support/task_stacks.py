@@ -1,6 +1,8 @@
 """A pytest plugin that adds the stacks of all asyncio tasks to the report of a test's timeout.
 
 pytest-timeout prints the stacks of threads, which for a hung coroutine show only the idle loop.
+A timeout also ends the run. If a shared server hangs, each later test would take as long, and CI
+would kill the run before pytest prints any report.
 """
 
 from __future__ import annotations
@@ -33,6 +35,7 @@ def pytest_timeout_set_timer(item: pytest.Item) -> Generator[None, object, objec
                 item.add_report_section("at the timeout", "asyncio tasks", stacks)
         finally:
             item.stash[_HAS_EXPIRED] = True
+            item.session.shouldfail = f"stopping after the timeout of {item.nodeid}"
             # asyncio only logs the failure if it is raised in a callback or a background task.
             signal.setitimer(signal.ITIMER_REAL, REPEAT_SECONDS)
             fail_test(number, frame)
