@@ -51,9 +51,10 @@ def test_flask_transfers_across_threads_and_workers(shop: ExampleDatabases) -> N
 
 
 def test_flask_maps_outcomes_to_responses(
-    shop: ExampleDatabases, monkeypatch: pytest.MonkeyPatch
+    shop: ExampleDatabases, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
     example = load("flask_app", shop, monkeypatch)
+    request.addfinalizer(example.engine.dispose)
     patient, hurried = (
         example.coordinator.transactional(timeout=seconds, idempotency_key=lambda key, **_: key)(
             example.transfer.__wrapped__
