@@ -59,6 +59,18 @@ def test_uses_server(server, number):
     pass
 """
 
+FAILURE_WITH_TEARDOWN = """
+import os, signal, pytest
+
+@pytest.fixture
+def server():
+    yield
+    {teardown}
+
+def test_fails(server):
+    raise RuntimeError("the cause")
+"""
+
 CONFTEST = """
 import os, pathlib, pytest
 
@@ -103,7 +115,22 @@ def test_timeout_ends_run_and_reports_earlier_failure(
     output = run_pytest(tmp_path, "-p", "tests.support.task_stacks", *options, code=code)
     assert "RuntimeError: the cause" in output
     assert "stopping after the timeout of test_hang.py::test_uses_server[0]" in output
+    assert output.count("Failure in the call of test_hang.py::test_breaks_server") == 1
     assert "1 failed, 1 error" in output
+
+
+def test_teardown_of_failed_test_has_timeout(tmp_path: Path) -> None:
+    source = FAILURE_WITH_TEARDOWN.format(teardown="signal.raise_signal(signal.SIGALRM)")
+    (tmp_path / "test_hang.py").write_text(source)
+    output = run_pytest(tmp_path, "-p", "tests.support.task_stacks", "--timeout=3600", code=1)
+    assert "RuntimeError: the cause" in output
+    assert "Failed: Timeout" in output
+
+
+def test_killed_run_has_named_its_failure(tmp_path: Path) -> None:
+    (tmp_path / "test_exit.py").write_text(FAILURE_WITH_TEARDOWN.format(teardown="os._exit(9)"))
+    output = run_pytest(tmp_path, "-p", "tests.support.task_stacks", "-q", code=9)
+    assert "Failure in the call of test_exit.py::test_fails" in output
 
 
 def test_kafka_modules_run_first_in_one_worker_which_then_stops_broker(tmp_path: Path) -> None:

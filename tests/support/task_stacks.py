@@ -1,8 +1,8 @@
-"""A pytest plugin that adds the stacks of all asyncio tasks to the report of a test's timeout.
+"""A pytest plugin that ends the run at a test's timeout, and reports all asyncio tasks' stacks.
 
 pytest-timeout prints the stacks of threads, which for a hung coroutine show only the idle loop.
-A timeout also ends the run. If a shared server hangs, each later test would take as long, and CI
-would kill the run before pytest prints any report.
+It also continues the run. If a shared server hangs, every later test then times out too, and CI
+kills the run before pytest prints any report.
 """
 
 from __future__ import annotations
@@ -16,13 +16,17 @@ from collections.abc import Generator, Iterator
 from types import FrameType
 
 import pytest
+from pytest_timeout import Settings
 
 REPEAT_SECONDS = 10
 _HAS_EXPIRED = pytest.StashKey[bool]()
+_SETTINGS = pytest.StashKey[Settings]()
 
 
 @pytest.hookimpl(wrapper=True, optionalhook=True)
-def pytest_timeout_set_timer(item: pytest.Item) -> Generator[None, object, object]:
+def pytest_timeout_set_timer(
+    item: pytest.Item, settings: Settings
+) -> Generator[None, object, object]:
     """Wrap pytest-timeout's signal handler, since the teardown cancels the tasks."""
     before = signal.getsignal(signal.SIGALRM)
     result = yield
@@ -41,6 +45,7 @@ def pytest_timeout_set_timer(item: pytest.Item) -> Generator[None, object, objec
             fail_test(number, frame)
 
     if fail_test is not before and callable(fail_test):
+        item.stash[_SETTINGS] = settings
         signal.signal(signal.SIGALRM, handler)
     return result
 
@@ -55,7 +60,21 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
             signal.setitimer(signal.ITIMER_REAL, 0)
 
 
-pytest_runtest_setup = pytest_runtest_teardown = pytest_runtest_call
+pytest_runtest_setup = pytest_runtest_call
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, None, None]:
+    """Restart the timer, which pytest-timeout cancels when a test fails."""
+    if _SETTINGS in item.stash and signal.getsignal(signal.SIGALRM) is signal.SIG_DFL:
+        item.ihook.pytest_timeout_set_timer(item=item, settings=item.stash[_SETTINGS])
+    return (yield from pytest_runtest_call(item))
+
+
+def pytest_runtest_logreport(report: pytest.TestReport) -> None:
+    """Name a failed test immediately, in case the run is killed before its summary."""
+    if report.failed:
+        print(f"\nFailure in the {report.when} of {report.nodeid}", flush=True)
 
 
 def format_tasks() -> str:
