@@ -30,6 +30,8 @@ __all__ = [
     "suspend_process",
 ]
 
+RECOVERY_TIMEOUT = 120.0
+
 
 def pause(server: EmbeddedServer) -> list[int]:
     """Suspend all processes of a PostgreSQL server, and return their pids for `resume`."""
@@ -54,7 +56,7 @@ def kill_backend(server: EmbeddedServer, process_id: int) -> None:
     backend's socket has closed. Only a new checkpointer proves that it has restarted.
     """
     checkpointer = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'"
-    ((former,),) = query(server.url(), checkpointer)
+    ((former,),) = until_blocking(lambda: query(server.url(), checkpointer))
     replacement = f"{checkpointer} AND pid <> {former} AND NOT pg_is_in_recovery()"
 
     def has_recovered() -> bool:
@@ -65,4 +67,7 @@ def kill_backend(server: EmbeddedServer, process_id: int) -> None:
 
     assert process_id in child_pids(server.process_id)
     os.kill(process_id, signal.SIGKILL)
-    until_blocking(has_recovered)
+    try:
+        until_blocking(has_recovered, timeout=RECOVERY_TIMEOUT)
+    except AssertionError as error:
+        raise TimeoutError(f"{server} has not recovered: {server.log_tail()}") from error
