@@ -25,7 +25,11 @@ from tests.integration.howto.page import blocks
 from tests.integration.howto.runbook import Section, Shell
 from tests.support.servers.etcd import connected
 from tests.support.servers.etcdctl import find_etcdctl
-from tests.support.servers.postgres import gids, query, reload_configuration
+from tests.support.servers.postgres import (
+    gids,
+    query,
+    set_synchronous_standby,
+)
 from tests.support.servers.replicas import STANDBY, Standby
 from tests.support.waiting import until
 
@@ -133,8 +137,7 @@ async def standby(shell, start_server):
     with closing(Standby(primary)) as standby:
         await asyncio.to_thread(standby.start)
         shell.names["db2"] = standby.address
-        query(primary.url(), f"ALTER SYSTEM SET synchronous_standby_names = '{STANDBY}'")
-        reload_configuration(primary.url())
+        set_synchronous_standby(primary.url(), STANDBY)
         state = "SELECT sync_state FROM pg_stat_replication"
         await until(lambda: query(primary.url(), state) == [("sync",)])
         yield standby

@@ -17,7 +17,7 @@ from syncpoint._demo.kill import kill_at
 from tests.support.coordinator.demo_databases import ACCOUNT, DatabaseEnvironment, service
 from tests.support.coordinator.orphans import leave_prepared
 from tests.support.servers.daemon import Daemon, daemon
-from tests.support.servers.postgres import query, reload_configuration
+from tests.support.servers.postgres import query, set_synchronous_standby
 from tests.support.waiting import PATIENCE, until_blocking
 
 PAGE = render()
@@ -27,16 +27,11 @@ PAGE = render()
 def missing_standby(stage: DatabaseEnvironment) -> Iterator[Callable[[], None]]:
     """Block commits in the ledger until the block ends or the yielded function is called."""
     url = stage.ledger.server.url()
-
-    def wait_for(standby: str) -> None:
-        query(url, f"ALTER SYSTEM SET synchronous_standby_names = '{standby}'")
-        reload_configuration(url)
-
-    wait_for("nobody")
     try:
-        yield lambda: wait_for("")
+        set_synchronous_standby(url, "nobody")
+        yield lambda: set_synchronous_standby(url, "")
     finally:
-        wait_for("")
+        set_synchronous_standby(url, "")
     until_blocking(lambda: not stage.prepared())  # a blocked commit resumes asynchronously
 
 

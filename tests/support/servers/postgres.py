@@ -139,6 +139,13 @@ def reload_configuration(url: str) -> None:
     until_blocking(is_loaded)
 
 
+def set_synchronous_standby(url: str, name: str) -> None:
+    """Make commits wait for the named standby, or for none if the name is empty."""
+    query(url, f"ALTER SYSTEM SET synchronous_standby_names = '{name}'")
+    reload_configuration(url)
+    query(url, "CHECKPOINT")  # commits follow the setting only once the checkpointer has read it
+
+
 def cache_connections(url: str) -> None:
     """Make `query` reuse its connections to this database."""
     _cached_connections.setdefault(url, [])

@@ -25,7 +25,7 @@ from tests.support.servers.postgres import (
     clean_database,
     gids,
     query,
-    reload_configuration,
+    set_synchronous_standby,
 )
 from tests.support.servers.replicas import STANDBY, Standby, once_at_failpoint
 from tests.support.waiting import until
@@ -62,8 +62,7 @@ async def pair(tmp_path: Path, database: str) -> AsyncIterator[Pair]:
 
 @asynccontextmanager
 async def synchronous(pair: Pair) -> AsyncIterator[Pair]:
-    query(pair.on_primary, f"ALTER SYSTEM SET synchronous_standby_names = '{STANDBY}'")
-    reload_configuration(pair.on_primary)
+    set_synchronous_standby(pair.on_primary, STANDBY)
     state = f"SELECT sync_state FROM pg_stat_replication WHERE application_name = '{STANDBY}'"
     await until(lambda: query(pair.on_primary, state) == [("sync",)])
     yield pair

@@ -28,7 +28,13 @@ from tests.support.marks import long
 from tests.support.participants.postgres.branches import missing_standby
 from tests.support.participants.postgres.durable_bank import DurableBank
 from tests.support.servers.pgbouncer import Pgbouncer
-from tests.support.servers.postgres import new_log, new_server, query, reload_configuration
+from tests.support.servers.postgres import (
+    new_log,
+    new_server,
+    query,
+    reload_configuration,
+    set_synchronous_standby,
+)
 from tests.support.servers.replicas import NO_FSYNC, STANDBY, BaseBackup, Standby
 from tests.support.servers.signals import suspend_process
 from tests.support.waiting import until
@@ -246,8 +252,7 @@ async def test_lossless_failover_ignores_lost_heartbeats(primary):
     url = f"{new_log(primary)}&failover=lossless"
     heartbeat = KVTransaction(then=(Put(b"log/member/one", b""),))
     with Standby(primary) as standby:
-        query(primary.url(), f"ALTER SYSTEM SET synchronous_standby_names = '{STANDBY}'")
-        reload_configuration(primary.url())
+        set_synchronous_standby(primary.url(), STANDBY)
         try:
             synchronous = "SELECT 1 FROM pg_stat_replication WHERE sync_state = 'sync'"
             await until(lambda: query(primary.url(), synchronous))

@@ -35,7 +35,12 @@ from tests.support.participants.postgres.branches import BALANCE
 from tests.support.participants.postgres.durable_bank import QUICK
 from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.servers.pgbouncer import Pgbouncer
-from tests.support.servers.postgres import clean_database, gids, query, reload_configuration
+from tests.support.servers.postgres import (
+    clean_database,
+    gids,
+    query,
+    set_synchronous_standby,
+)
 from tests.support.servers.replicas import STANDBY, Standby
 from tests.support.waiting import PATIENCE, until
 
@@ -369,8 +374,7 @@ async def test_restricted_role_commits_with_a_synchronous_standby(tmp_path) -> N
         query(database, "GRANT SELECT, UPDATE ON ALL TABLES IN SCHEMA public TO teller")
         shop = Shop(database.replace("//postgres:", "//teller:"), tmp_path)
         with Standby(primary):
-            query(database, f"ALTER SYSTEM SET synchronous_standby_names = '{STANDBY}'")
-            reload_configuration(database)
+            set_synchronous_standby(database, STANDBY)
             is_synchronous = "SELECT 1 FROM pg_stat_replication WHERE sync_state = 'sync'"
             await until(lambda: query(database, is_synchronous))
             await shop.crash("one-phase:after")

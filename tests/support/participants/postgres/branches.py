@@ -72,8 +72,8 @@ def set_deadline(participant: PostgreSQL, branch: Branch, seconds: float) -> flo
 async def missing_standby(url: str) -> AsyncIterator[None]:
     """While the block runs, every commit in the server waits for a standby that does not exist."""
     query(url, "ALTER SYSTEM SET synchronous_standby_names = 'nobody'")
-    reload_configuration(url)
     try:
+        reload_configuration(url)
         await _until_commits_wait(url)
         yield
     finally:
