@@ -294,6 +294,8 @@ async def server_crashed(harness: ReplyHarness) -> None:
     async with in_doubt(harness):
         with psycopg.connect(harness.url) as victim:
             await asyncio.to_thread(kill_backend, harness.server, victim.info.backend_pid)
+            with pytest.raises(psycopg.OperationalError):
+                victim.execute("SELECT pg_sleep(10)")
 
 
 @PREPARE.row("57P01 raised on a connection that lives: in doubt all the same")

@@ -71,7 +71,10 @@ async def crash_and_reuse_xid(server: EmbeddedServer, proxy: Proxy, crash: str) 
     ((pid, xid),) = query(server.url(), SLEEPING)
     proxy.black_hole()
     if crash == "backend":
-        await asyncio.to_thread(kill_backend, server, int(str(pid)))
+        with psycopg.connect(server.url(), autocommit=True) as witness:
+            await asyncio.to_thread(kill_backend, server, int(str(pid)))
+            with pytest.raises(psycopg.OperationalError):
+                witness.execute("SELECT pg_sleep(20)")
     else:
         server.stop("immediate")
         server.start()
