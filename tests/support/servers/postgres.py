@@ -26,6 +26,7 @@ from syncpoint.postgres import PostgreSQL
 from tests.support.servers.postgres_versions import server_for_version
 from tests.support.waiting import until_blocking
 
+RECOVERY_TIMEOUT = 120.0
 DATABASE = "trial"
 DEFERRED_VIOLATION = "INSERT INTO entry (note) VALUES ('twice'), ('twice')"
 SCHEMA = """
@@ -122,6 +123,22 @@ def query(url: str, statement: str) -> list[tuple[object, ...]]:
     with _connected(url) as connection:
         cursor = connection.execute(statement.encode())
         return cursor.fetchall() if cursor.description else []
+
+
+def wait_for_row(server: EmbeddedServer, statement: str) -> tuple[object, ...]:
+    """Return a query's first row once it has one, also across a restart; raises `TimeoutError`."""
+
+    def fetch() -> list[tuple[object, ...]]:
+        try:
+            return query(server.url(), statement)
+        except psycopg.OperationalError:
+            return []
+
+    try:
+        return until_blocking(fetch, timeout=RECOVERY_TIMEOUT)[0]
+    except AssertionError as error:
+        message = f"{server} returned no row for {statement}: {server.log_tail()}"
+        raise TimeoutError(message) from error
 
 
 def reload_configuration(url: str) -> None:

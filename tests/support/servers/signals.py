@@ -7,8 +7,6 @@ import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-import psycopg
-
 from syncpoint.coordinator.embedded.process import (
     child_pids,
     is_process_stopped,
@@ -17,8 +15,7 @@ from syncpoint.coordinator.embedded.process import (
 )
 from syncpoint.coordinator.embedded.process import resume_processes as resume
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.support.servers.postgres import query
-from tests.support.waiting import until_blocking
+from tests.support.servers.postgres import wait_for_row
 
 __all__ = [
     "child_pids",
@@ -29,8 +26,6 @@ __all__ = [
     "stopped",
     "suspend_process",
 ]
-
-RECOVERY_TIMEOUT = 120.0
 
 
 def pause(server: EmbeddedServer) -> list[int]:
@@ -56,18 +51,7 @@ def kill_backend(server: EmbeddedServer, process_id: int) -> None:
     backend's socket has closed. Only a new checkpointer proves that it has restarted.
     """
     checkpointer = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'"
-    ((former,),) = until_blocking(lambda: query(server.url(), checkpointer))
-    replacement = f"{checkpointer} AND pid <> {former} AND NOT pg_is_in_recovery()"
-
-    def has_recovered() -> bool:
-        try:
-            return bool(query(server.url(), replacement))
-        except psycopg.OperationalError:
-            return False
-
+    (former,) = wait_for_row(server, checkpointer)
     assert process_id in child_pids(server.process_id)
     os.kill(process_id, signal.SIGKILL)
-    try:
-        until_blocking(has_recovered, timeout=RECOVERY_TIMEOUT)
-    except AssertionError as error:
-        raise TimeoutError(f"{server} has not recovered: {server.log_tail()}") from error
+    wait_for_row(server, f"{checkpointer} AND pid <> {former} AND NOT pg_is_in_recovery()")

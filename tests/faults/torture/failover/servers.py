@@ -8,11 +8,10 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.faults.timing import holds_within_blocking
 from tests.faults.torture.failover.model import SCHEMA
 from tests.support.servers.paxos import build_paxos_url
 from tests.support.servers.pgbouncer import Pgbouncer
-from tests.support.servers.postgres import query
+from tests.support.servers.postgres import query, wait_for_row
 from tests.support.servers.replicas import NO_FSYNC, STANDBY, Standby
 
 SETUPS = ("separate", "participant", "paxos")
@@ -24,12 +23,6 @@ SETTINGS = {
     "wal_keep_size": "256MB",
     "wal_retrieve_retry_interval": "200ms",
 }
-
-
-def wait_for_row(server: EmbeddedServer, statement: str) -> None:
-    """Wait until a query returns a row; raises `TimeoutError`."""
-    if not holds_within_blocking(lambda: query(server.url(), statement), SERVER_TIMEOUT):
-        raise TimeoutError(f"{server} returned no row for {statement}: {server.log_tail()}")
 
 
 class Member(EmbeddedServer):
