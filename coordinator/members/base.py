@@ -23,7 +23,7 @@ import msgspec
 from ..errors import ProtocolError
 from ..model import BranchSession, MemberId, TransactionId
 
-RELEASE = "0.8.0"
+RELEASE = "0.9.0"
 """The release of the running code, and the source of the package's version.
 
 Package metadata may be missing, or describe a later install.

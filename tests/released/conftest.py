@@ -20,6 +20,7 @@ from tests.released.versions import (
     RELEASE_0_5_0,
     RELEASE_0_6_0,
     RELEASE_0_7_0,
+    RELEASE_0_8_0,
     build_present,
     install_release,
     run,
@@ -74,6 +75,12 @@ def v0_6_0() -> Path:
 def v0_7_0() -> Path:
     """Version 0.7.0."""
     return install_release(RELEASE_0_7_0)
+
+
+@pytest.fixture(scope="session")
+def v0_8_0() -> Path:
+    """Version 0.8.0."""
+    return install_release(RELEASE_0_8_0)
 
 
 @pytest.fixture(scope="session")

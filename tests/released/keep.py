@@ -19,6 +19,7 @@ from tests.released.scenario_0_4_0 import RECORDED, WITHOUT_BACKUP, Bakery
 from tests.released.scenario_0_5_0 import RESTORED, Billing
 from tests.released.scenario_0_6_0 import DELEGATED, ID_FILE, SEALED, STOPPED, Market
 from tests.released.scenario_0_7_0 import Refunds
+from tests.released.scenario_0_8_0 import Kitchen
 from tests.released.service import BACKUP_LOGS
 from tests.released.versions import (
     COMMITS,
@@ -28,12 +29,14 @@ from tests.released.versions import (
     RELEASE_0_5_0,
     RELEASE_0_6_0,
     RELEASE_0_7_0,
+    RELEASE_0_8_0,
     build_present,
     export_commit,
     leave_shop_unfinished,
     unpack_release,
 )
 from tests.support.servers import postgres
+from tests.support.servers.kafka_versions import VersionedBrokers
 from tests.support.servers.mysql import MySQLDatabase, new_server
 
 EXCLUDED_SUFFIXES = ("-shm", ".lock", "lock")
@@ -159,6 +162,20 @@ def record_refunds(target: Path) -> None:
         pack(refunds.folder, target, EXCLUDED_SUFFIXES)
 
 
+def record_kitchen(target: Path) -> None:
+    """Archive the log and the database that a killed consumer of 0.8.0 leaves."""
+    with (
+        tempfile.TemporaryDirectory() as name,
+        postgres.new_server() as server,
+        VersionedBrokers() as brokers,
+    ):
+        kitchen = Kitchen(Path(name, "data"), server, brokers)
+        kitchen.programs = copy_as_foreign(RELEASE_0_8_0, Path(name, "kitchen"))
+        kitchen.leave(unpack_release(RELEASE_0_8_0, Path(name, "version")))
+        kitchen.dump_database()
+        pack(kitchen.folder, target, EXCLUDED_SUFFIXES)
+
+
 def copy_as_foreign(release: Path, folder: Path) -> Path:
     """Copy a release's programs, and add `OTHER_MACHINE` to the service named like `folder`."""
     shutil.copytree(release, folder)
@@ -217,3 +234,6 @@ if __name__ == "__main__":
     elif release == RELEASE_0_7_0:
         record_manual(COMMITS[release], release / manual.ARCHIVE)
         record_refunds(RELEASE_0_7_0 / "data.tar.xz")
+    elif release == RELEASE_0_8_0:
+        record_manual(COMMITS[release], release / manual.ARCHIVE)
+        record_kitchen(RELEASE_0_8_0 / "data.tar.xz")

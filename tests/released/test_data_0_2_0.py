@@ -9,7 +9,7 @@ from tests.support.marks import long
 
 BACKENDS = ("sqlite", "postgresql", "paxos", "zookeeper", "consul", "etcd")
 SAMPLE = (("0.2.0", "sqlite"), ("0.3.0", "postgresql"))
-RELEASES = ("0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0")
+RELEASES = ("0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0")
 CASES = [(release, backend) for release in RELEASES for backend in BACKENDS]
 
 

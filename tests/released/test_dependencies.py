@@ -19,6 +19,7 @@ from tests.released.versions import (
     RELEASE_0_5_0,
     RELEASE_0_6_0,
     RELEASE_0_7_0,
+    RELEASE_0_8_0,
     run,
 )
 
@@ -39,6 +40,7 @@ print(json.dumps(versions | {"psycopg": psycopg.__version__}))
         ("0.5.0", RELEASE_0_5_0, "0.5.0"),
         ("0.6.0", RELEASE_0_6_0, "0.6.0"),
         ("0.7.0", RELEASE_0_7_0, "0.7.0"),
+        ("0.8.0", RELEASE_0_8_0, "0.8.0"),
     ],
     indirect=["release"],
 )

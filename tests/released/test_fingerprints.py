@@ -171,7 +171,7 @@ with coordinator.blocking:
 
 @pytest.mark.parametrize(
     "release",
-    long_except(("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"), "0.7.0"),
+    long_except(("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"), "0.8.0"),
     indirect=True,
 )
 def test_keys_of_two_services_are_shared_in_both_directions(
@@ -186,7 +186,7 @@ def test_keys_of_two_services_are_shared_in_both_directions(
         "billing",
         "shipping",
     ]
-    warns = release in map(install_version, ("0.6.0", "0.7.0"))
+    warns = release in map(install_version, ("0.6.0", "0.7.0", "0.8.0"))
     warnings = ["key-of-other-service"] if warns else []
     assert call(release, "billing", "new") == [*warnings, "shipping"]
 

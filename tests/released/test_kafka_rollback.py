@@ -24,7 +24,7 @@ from tests.support.waiting import PATIENCE, until
 
 pytestmark = [
     pytest.mark.long,
-    pytest.mark.parametrize("release", ["0.7.0", "0.6.0"], indirect=True),
+    pytest.mark.parametrize("release", ["0.8.0", "0.7.0", "0.6.0"], indirect=True),
 ]
 
 INSERT = "INSERT INTO entry (note) VALUES (%s)"

@@ -5,7 +5,14 @@ from __future__ import annotations
 import pytest
 
 from tests.released.manual import TIMEOUT, assemble_project, run_tests
-from tests.released.versions import HERE, RELEASE_0_4_0, RELEASE_0_5_0, RELEASE_0_6_0, RELEASE_0_7_0
+from tests.released.versions import (
+    HERE,
+    RELEASE_0_4_0,
+    RELEASE_0_5_0,
+    RELEASE_0_6_0,
+    RELEASE_0_7_0,
+    RELEASE_0_8_0,
+)
 from tests.support.marks import long
 
 HOWTO = "tests/integration/howto"
@@ -69,8 +76,9 @@ PARTS = {
 }
 """The arguments of each run of pytest. An empty `-m` includes the tests that are marked `long`."""
 CASES = [
-    (RELEASE_0_7_0.name, "readme"),
-    *(long(RELEASE_0_7_0.name, part) for part in PARTS if part != "readme"),
+    (RELEASE_0_8_0.name, "readme"),
+    *(long(RELEASE_0_8_0.name, part) for part in PARTS if part != "readme"),
+    long(RELEASE_0_7_0.name, "guides"),
     long(RELEASE_0_6_0.name, "guides"),
     long(RELEASE_0_5_0.name, "guides"),
     *(long(RELEASE_0_4_0.name, part) for part in ("guides", "frameworks")),

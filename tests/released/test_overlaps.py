@@ -20,7 +20,7 @@ from tests.integration.overlaps.postgresql_log import (
 )
 from tests.integration.overlaps.scenarios import SCENARIOS
 from tests.released.versions import ROOT, command, environment
-from tests.support.marks import long_except
+from tests.support.marks import long, long_except
 from tests.support.waiting import until
 
 COMMITS = (
@@ -73,7 +73,7 @@ def open_log(database, holder, contender):
 
 
 @pytest.mark.parametrize(
-    "release", long_except(("0.5.0", "0.6.0", "0.7.0"), "0.7.0"), indirect=True
+    "release", long_except(("0.5.0", "0.6.0", "0.7.0", "0.8.0"), "0.8.0"), indirect=True
 )
 @pytest.mark.parametrize("is_release_held", [True, False])
 async def test_decision_is_written_once_beside_a_release(
@@ -86,7 +86,7 @@ async def test_decision_is_written_once_beside_a_release(
     assert report.overlaps == len(PAIRS) * len(log.hold_points)
 
 
-@pytest.mark.parametrize("release", ["0.7.0"], indirect=True)
+@pytest.mark.parametrize("release", ["0.8.0", long("0.7.0")], indirect=True)
 @pytest.mark.parametrize("is_release_held", [True, False])
 @pytest.mark.parametrize(
     ("scenario", "batch"), [("key", "attempt_in_batch"), ("retry", "next_attempt_in_batch")]

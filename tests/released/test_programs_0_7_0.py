@@ -17,7 +17,8 @@ def test_shared_connection(run_program, driver):
     run_program(RELEASE_0_7_0, "shared_connection", driver, server="postgresql")
 
 
-@pytest.mark.parametrize("mode", ["last_resource", long("prepared")])
+@pytest.mark.long
+@pytest.mark.parametrize("mode", ["last_resource", "prepared"])
 def test_consumer_batches(run_program, broker, topic, mode):
     arguments = broker.bootstrap_servers, topic, mode
     run_program(RELEASE_0_7_0, "consumer_batches", *arguments, server="postgresql")

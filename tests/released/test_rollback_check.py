@@ -163,6 +163,7 @@ def shop(tmp_path):
 @pytest.mark.parametrize(
     ("release", "number", "blocking"),
     [
+        ("0.8.0", "0.8", []),
         ("0.7.0", "0.7", []),
         ("0.6.0", "0.6", []),
         ("0.5.0", "0.5", []),
@@ -264,6 +265,7 @@ asyncio.run(main())
         ("0.5.0", "postgresql", ("orders",), "0.5.0"),
         ("0.6.0", "postgresql", ("orders",), "0.6.0"),
         ("0.7.0", "postgresql", ("orders",), "0.7.0"),
+        ("0.8.0", "postgresql", ("orders",), "0.8.0"),
     ],
     indirect=["release", "log_url"],
 )

@@ -107,7 +107,10 @@ def deployment(log_url: str, postgres_server: Any, tmp_path: Path) -> Deployment
 @pytest.mark.parametrize(
     ("release", "log_url"),
     [
-        ("0.7.0", "sqlite"),
+        ("0.8.0", "sqlite"),
+        long("0.8.0", "postgresql"),
+        long("0.8.0", "etcd"),
+        long("0.7.0", "sqlite"),
         long("0.7.0", "postgresql"),
         long("0.7.0", "etcd"),
         long("0.6.0", "sqlite"),

@@ -16,7 +16,10 @@ from tests.support.waiting import until_blocking
 pytestmark = pytest.mark.parametrize(
     ("release", "log_url"),
     [
-        ("0.7.0", "sqlite"),
+        ("0.8.0", "sqlite"),
+        long("0.8.0", "postgresql"),
+        long("0.8.0", "etcd"),
+        long("0.7.0", "sqlite"),
         long("0.7.0", "postgresql"),
         long("0.7.0", "etcd"),
         long("0.6.0", "sqlite"),

@@ -12,7 +12,9 @@ BACKENDS = ("sqlite", "postgresql", "etcd")
 
 pytestmark = [
     pytest.mark.parametrize(
-        "release", long_except(["0.7.0", "0.6.0", "0.5.0", "0.4.0"], "0.7.0"), indirect=True
+        "release",
+        long_except(["0.8.0", "0.7.0", "0.6.0", "0.5.0", "0.4.0"], "0.8.0"),
+        indirect=True,
     ),
     pytest.mark.parametrize(
         "versions", long_except(["upgrade", "rollback"], "upgrade"), indirect=True

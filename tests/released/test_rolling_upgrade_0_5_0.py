@@ -34,7 +34,7 @@ asyncio.run(main())
 """
 
 releases = pytest.mark.parametrize(
-    "release", ["0.7.0", long("0.6.0"), long("0.5.0")], indirect=True
+    "release", ["0.8.0", long("0.7.0"), long("0.6.0"), long("0.5.0")], indirect=True
 )
 
 

@@ -9,7 +9,9 @@ from tests.released.scenario_0_6_0 import Market
 from tests.support.marks import long, long_except
 from tests.support.servers.postgres import new_database, query
 
-pytestmark = pytest.mark.parametrize("release", ["0.7.0", long("0.6.0")], indirect=True)
+pytestmark = pytest.mark.parametrize(
+    "release", ["0.8.0", long("0.7.0"), long("0.6.0")], indirect=True
+)
 
 
 @pytest.fixture(params=["upgrade", long("rollback")])

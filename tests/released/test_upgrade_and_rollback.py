@@ -101,11 +101,12 @@ def warehouse(log_url, pause, postgres_server, tmp_path) -> Iterator[Warehouse]:
 @pytest.mark.parametrize(
     ("number", "log_url", "signal", "rollback", "pause"),
     [
+        ("0.8.0", "postgresql", SIGKILL, "at once", SHORT_PAUSE),
+        ("0.8.0", "postgresql", SIGTERM, "at once", LONG_PAUSE),
+        ("0.8.0", "postgresql", SIGTERM, "rolling", SHORT_PAUSE),
+        ("0.8.0", "sqlite", SIGKILL, "at once", SHORT_PAUSE),
+        ("0.8.0", "etcd", SIGKILL, "rolling", SHORT_PAUSE),
         ("0.7.0", "postgresql", SIGKILL, "at once", SHORT_PAUSE),
-        ("0.7.0", "postgresql", SIGTERM, "at once", LONG_PAUSE),
-        ("0.7.0", "postgresql", SIGTERM, "rolling", SHORT_PAUSE),
-        ("0.7.0", "sqlite", SIGKILL, "at once", SHORT_PAUSE),
-        ("0.7.0", "etcd", SIGKILL, "rolling", SHORT_PAUSE),
         ("0.6.0", "postgresql", SIGKILL, "at once", SHORT_PAUSE),
         ("0.5.0", "postgresql", SIGKILL, "at once", SHORT_PAUSE),
     ],

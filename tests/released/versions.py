@@ -34,6 +34,8 @@ RELEASE_0_6_0 = HERE / "0.6.0"
 """The recorded source, programs, data and manual of release 0.6.0."""
 RELEASE_0_7_0 = HERE / "0.7.0"
 """The recorded source, programs, data and manual of release 0.7.0."""
+RELEASE_0_8_0 = HERE / "0.8.0"
+"""The recorded source, programs, data and manual of release 0.8.0."""
 COMMITS = {
     RELEASE_0_1_0: "76ae34e",
     RELEASE_0_2_0: "2b4df4d",
@@ -42,6 +44,7 @@ COMMITS = {
     RELEASE_0_5_0: "f2c5215",
     RELEASE_0_6_0: "039c1f9",
     RELEASE_0_7_0: "7c54679",
+    RELEASE_0_8_0: "07ae8d4",
 }
 """The commit of each release, by the directory that records it."""
 DEPENDENCIES = ".dependencies"

@@ -30,7 +30,7 @@ UNKNOWN_NAMES = ("0.3.0", "0.4.1", "0.5.0rc1", "0.40.0", "99.0.0", "main")
     ],
 )
 def test_member_lacks_a_feature_only_if_its_release_is_missing_or_known_to(feature, lacking):
-    names = ("", "0.4.0", "0.5.0", "0.6.0", "0.7.0", RELEASE, *UNKNOWN_NAMES)
+    names = ("", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", RELEASE, *UNKNOWN_NAMES)
     members = [Heartbeat(1, 1, release=name) for name in names]
     assert [member.release for member in members if not supports(member, feature)] == lacking
 
