@@ -205,7 +205,7 @@ def _wrap_async(
             except Exception as error:
                 if not body.may_retry(action, attempt, error):
                     raise
-            options = body.options_for_retry(options, attempt + 1, started)
+            options = body.options_for_retry(options, started)
             await asyncio.sleep(backoff_delay(attempt))
             attempt += 1
 
@@ -271,7 +271,7 @@ def _wrap_sync(function: F, body: _TransactionalFunction, host: LoopHost) -> F:
             except Exception as error:
                 if not body.may_retry(action, attempt, error):
                     raise
-            options = body.options_for_retry(options, attempt + 1, started)
+            options = body.options_for_retry(options, started)
             time.sleep(backoff_delay(attempt))
             attempt += 1
 
@@ -341,16 +341,11 @@ class _TransactionalFunction:
             description=self.name,
             name=self.display_name,
             labels=check_labels(labels(*args, **kwargs)) if callable(labels) else labels,
-            has_attempts_left=config.attempts > 1,
         )
 
-    def options_for_retry(
-        self, options: TransactionOptions, attempt: int, started: float
-    ) -> TransactionOptions:
+    def options_for_retry(self, options: TransactionOptions, started: float) -> TransactionOptions:
         # A deadlock aborts its youngest transaction, so a retry keeps its age.
-        return msgspec.structs.replace(
-            options, first_started=started, has_attempts_left=attempt < self.config.attempts
-        )
+        return msgspec.structs.replace(options, first_started=started)
 
     def get_locks_to_acquire(
         self, action: PropagationAction, args: Any, kwargs: Any

@@ -52,10 +52,8 @@ class TransactionHooks:
     """True once the body has called `commit()` for a write, under `auto_enlist`."""
     join_observer: JoinObserver | None = None
     """Set by the test kit. Without it, a block with an idempotency key cannot join."""
-    has_attempts_left = False
-    """True if a retryable abort makes the transactional function run again."""
-    will_retry = False
-    """True after such an abort."""
+    may_be_retried = False
+    """True after a retryable abort, which `attempts` or the caller's own loop may repeat."""
     before_retry: RetryCallbacks | None = None
     """Awaited at the start of an asynchronous function's next attempt, in its transaction."""
     pool_waits: Sequence[str] = ()

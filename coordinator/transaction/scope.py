@@ -87,7 +87,6 @@ class TransactionOptions(msgspec.Struct, frozen=True, kw_only=True):
     step: str = ""
     first_started: float = 0.0
     """For a retry, the Unix time at which the first attempt started."""
-    has_attempts_left: bool = False
 
 
 class _BaseScope:
@@ -394,8 +393,6 @@ async def begin_transaction(
     transaction = GlobalTransaction(engine, driver, options.timeout, blocking=blocking, outer=outer)
     if options.first_started:
         transaction._deadlock.started = options.first_started
-    if options.has_attempts_left:
-        transaction._hooks.has_attempts_left = True
     if options.fingerprint is not None:
         transaction._fingerprint = encode_fingerprint(options.fingerprint)
     for lock in locks:

@@ -557,13 +557,13 @@ class GlobalTransaction:
             else:
                 await self._attribute_error(error)
                 await self._roll_back(f"{type(error).__name__}: {get_error_message(error)}", error)
-                self._hooks.will_retry = self._hooks.has_attempts_left and is_retryable(error)
+                self._hooks.may_be_retried = is_retryable(error)
                 if isinstance(error, asyncio.CancelledError):
                     self._note_outcome(error)
         except BaseException as raised:
             if self.outcome is Outcome.ABORTED:
                 self._has_failed = True
-                self._hooks.will_retry = self._hooks.has_attempts_left and is_retryable(raised)
+                self._hooks.may_be_retried = is_retryable(raised)
             self._driver.event_logger.caller_result(raised)
             raise
         else:

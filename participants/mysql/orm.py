@@ -95,7 +95,12 @@ class MySQLORMDatabase:
         return None if branch is None else unwrap_proxy(branch.connection)
 
     def end_read_transaction(
-        self, connection: Any, history: Sequence[Statement] | None, *, keeps_settings: bool = True
+        self,
+        connection: Any,
+        history: Sequence[Statement] | None,
+        *,
+        keeps_settings: bool = True,
+        commits: bool = True,
     ) -> Sequence[Statement]:
         """End a transaction that has only read. Settings belong to the session, so they remain."""
         effect = find_effect(history)

@@ -47,7 +47,11 @@ def send_savepoints(
     In an asynchronous transaction, await the result unless it is None.
     """
     scope = transaction._hooks.sqlalchemy_scope
-    if scope is None or not scope.nested_blocks:
+    if scope is None:
+        return None
+    if not for_record and (shared := scope.shared.get(database)) is not None:
+        shared.has_direct_savepoints = True
+    if not scope.nested_blocks:
         return None
     return cast("Awaitable[None] | None", scope.send_savepoints(database, for_record=for_record))
 

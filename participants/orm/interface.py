@@ -105,7 +105,12 @@ class SQLDatabase(Protocol):
         """
 
     def end_read_transaction(
-        self, connection: Any, history: Sequence[Statement] | None, *, keeps_settings: bool = True
+        self,
+        connection: Any,
+        history: Sequence[Statement] | None,
+        *,
+        keeps_settings: bool = True,
+        commits: bool = True,
     ) -> Sequence[Statement]:
         """End the server's open transaction, if any, provided that it has only read.
 
@@ -113,6 +118,7 @@ class SQLDatabase(Protocol):
             connection: The ORM's connection. The ORM's own transaction stays open.
             history: `StatementHistory.statements`, or None if the statements are not all known.
             keeps_settings: False rejects a transaction that has local settings.
+            commits: False rolls back, which on PostgreSQL also ends the effect of a plain SET.
 
         Returns:
             The statements that restore the transaction's local settings.
@@ -352,7 +358,7 @@ class StatementHistory:
             self._discard(f"has run more than {MAX_CHARACTERS} characters of SQL")
             return
         if "set_config" in statement.lower():
-            for name in _find_bound_names(statement, rows):
+            for name in find_bound_names(statement, rows):
                 if not isinstance(name, str):
                     self._discard("has changed a setting whose name is computed")
                     return
@@ -365,7 +371,7 @@ class StatementHistory:
         self._statements.clear()
 
 
-def _find_bound_names(statement: str, rows: Iterable[Any]) -> Iterator[object]:
+def find_bound_names(statement: str, rows: Iterable[Any]) -> Iterator[object]:
     """Yield the parameters that are the first argument of `set_config`, and no other."""
     keys: list[str | int] = []
     position = 0

@@ -61,10 +61,11 @@ from .expiry import expire_unmodified, kept
 from .handover import (
     SessionCheckpoint,
     allows_sharing,
-    apply_settings,
+    end_optional_transaction,
     find_conflicting_settings,
     hand_over_connection,
 )
+from .local_settings import apply_settings
 from .participant_pool import get_own_pool
 from .scope import (
     EnlistMode,
@@ -87,7 +88,7 @@ from .shared_connection import (
 )
 from .snapshots import find_reader, forget_other_states, lend_snapshot, require_snapshot
 from .sqlalchemy_compat import call_before, list_session_connections
-from .state import EngineState, LocalSettings, ORMConnectionState, SessionState
+from .state import EngineState, ORMConnectionState, SessionState
 
 _SETTERS = dict(zip(("set_isolation_level", "set_readonly", "set_deferrable"), MODES, strict=True))
 
@@ -254,47 +255,26 @@ def _join_held_connection(scope: Scope, database: SQLDatabase, engine: Engine) -
                 raise TransactionAborted(reason, retryable=True)
             if held.invalidated or isinstance(proxy := _get_proxy(held), ConnectionHandle):
                 continue
-            _hold(scope, database, held, ())
+            _hold(scope, database, held)
             # If it has done more than read, its own next use reports that.
             with suppress(ConfigurationError):
                 _join_earlier_connection(scope, database, held, proxy, None, held_for=engine)
                 return
 
 
-def _hold(scope: Scope, database: SQLDatabase, held: Connection, settings: LocalSettings) -> None:
+def _hold(scope: Scope, database: SQLDatabase, held: Connection) -> None:
     """Make a connection's next use wait for the checkout lock, and then apply its settings."""
-    ORMConnectionState.of(held).held = scope.lock(database, "checkout"), settings
+    ORMConnectionState.of(held).held = scope.lock(database, "checkout")
     scope.release_at_end(setattr, ORMConnectionState.of(held), "held", None)
 
 
 def _resume_held_connection(connection: Connection) -> ConnectionGuard | None:
     """Restore a connection's local settings, under the checkout lock, and return its guard."""
     guard = cast("ConnectionGuard | None", guards.get(connection))
-    state = ORMConnectionState.of(connection)
-    _, settings = state.held or (None, ())
-    state.held = None
-    if settings and guard is not None and not guard.is_over:
-        had_work = guard.handle.has_work
-        _restore_settings(guard, settings)
-        if not had_work:
-            guard.handle.forget_work()
+    ORMConnectionState.of(connection).held = None
+    if guard is not None:
+        guard.activate_settings()
     return guard
-
-
-def _restore_settings(guard: ConnectionGuard, settings: LocalSettings) -> None:
-    """Apply a connection's settings, and again if another's open savepoint is rolled back."""
-    scope = get_scope(guard.transaction)
-
-    def on_rollback(open_name: str, _: Connection, name: str, __: object) -> None:
-        if name == open_name and not guard.is_over:
-            _hold(scope, guard.shared.database, guard.connection, settings)
-
-    apply_settings(guard.connection, settings)
-    for other, name in list(scope.savepoints):
-        if other.shared is guard.shared:
-            listener = other.connection, "rollback_savepoint", partial(on_rollback, name)
-            event.listen(*listener)
-            scope.release_at_end(event.remove, *listener)
 
 
 def _report_pool_waits(transaction: Transaction) -> Iterator[str]:
@@ -371,7 +351,7 @@ def join_connection(connection: Connection, lock: Any = None) -> ConnectionGuard
     """Enlist a connection if its engine's work must join a transaction, and return its guard."""
     known: ConnectionGuard | None = guards.get(connection)  # type: ignore[assignment]
     if (held := ORMConnectionState.of(connection).held) is not None:
-        with held[0]:  # its guard exists before its local settings are known
+        with held:  # its guard exists before its local settings are known
             known = _resume_held_connection(connection)
     found = None
     if _may_join(known):
@@ -472,10 +452,9 @@ def _join_earlier_connection(
                 apply_settings(connection, settings)
         raise
     state.checkpoint = None
-    if held_for:
-        _hold(scope, database, connection, settings)
-    elif settings := settings or state.path_and_role:
-        _restore_settings(guard, settings)
+    guard.inherit_settings(checkpoint or guard, settings or state.path_and_role)
+    if not held_for:
+        guard.activate_settings()
     guard.has_session = checkpoint is not None
     guard.handle.forget_work()  # it has only read
     if database.participant not in EngineState.of(connection.dialect).strict:
@@ -541,7 +520,9 @@ def join_session(
     scope.transaction.has_external_connection |= bool(connections)
     if connections or isinstance(bind, Connection):
         scope.has_earlier_connections = True
-    checkpoint = SessionCheckpoint(session, candidate, has_read=bool(connections), removed=removed)
+    checkpoint = SessionCheckpoint(
+        scope.transaction, session, candidate, has_read=bool(connections), removed=removed
+    )
     for connection in connections:
         state = ORMConnectionState.of(connection)
         state.checkpoint = checkpoint
@@ -573,8 +554,13 @@ def _join_with_connections(session: Session) -> None:
             join_connection(connection)
 
 
+def _join_to_begin(session: Session) -> None:
+    join_session(session)
+    end_optional_transaction(session)
+
+
 _SESSION_JOINS: dict[str, Callable[[Session], object]] = {
-    "begin": join_session,
+    "begin": _join_to_begin,
     "commit": join_session,
     "connection": _join_with_connections,
 }
@@ -630,7 +616,9 @@ def _request_savepoint(
         guard.use_savepoint()
 
 
-def _on_session_begin(session: Session, _: object, connection: Connection) -> None:
+def _on_session_begin(
+    session: Session, transaction: SessionTransaction, connection: Connection
+) -> None:
     if EngineState.of(connection.dialect).participants:
         if (joined := join_connection(connection)) is not None:
             joined.has_session = True
@@ -641,5 +629,8 @@ def _on_session_begin(session: Session, _: object, connection: Connection) -> No
         call_before(session, {"get": forget_other_states})
         if join_session(session, connection.dialect) is None:
             call_before(session, _SESSION_JOINS)
-    if connection not in guards and isinstance(guard := guards.get(session), SessionGuard):
+    guard = guards.get(session)
+    if connection not in guards and isinstance(guard, SessionGuard):
         guard.reject_outside_writes(connection)
+    if isinstance(guard, AutoSessionGuard) and guard.checkpoint.settings and not transaction.nested:
+        guard.checkpoint.provide_settings(connection)

@@ -37,7 +37,7 @@ from .expiry import (
     refresh_kept,
     restore_values,
 )
-from .handover import SessionCheckpoint, save_unjoined_settings
+from .handover import SessionCheckpoint
 from .scope import EnlistMode, Scope, guards
 from .shared_connection import end_locally, refuse
 
@@ -52,6 +52,7 @@ class AutoSessionGuard(SessionGuard):
 
     mode = EnlistMode.STRICT
     _is_preparing = False
+    _has_ended_root = False
 
     def __init__(
         self,
@@ -60,7 +61,8 @@ class AutoSessionGuard(SessionGuard):
         checkpoint: SessionCheckpoint,
         join: Callable[[Connection], object],
     ) -> None:
-        super().__init__(scope, session, checkpoint.leave, checkpoint.enter)
+        self.checkpoint = checkpoint
+        super().__init__(scope, session, self._leave, checkpoint.enter)
         self._join = join
         # The caller's block also covers a retry, for which the checkpoint has suspended it.
         is_in_block = sqlalchemy_compat.is_in_block(session)
@@ -76,6 +78,14 @@ class AutoSessionGuard(SessionGuard):
         self._has_discarded = False
         if (root := session.get_transaction()) is not None:
             self.watch(root)
+
+    def _leave(self, is_committed: bool) -> None:
+        self.checkpoint.leave(is_committed, keeps_settings=self._is_left_open)
+
+    @property
+    def _is_left_open(self) -> bool:
+        """True if the transaction from before the call would still be open without Syncpoint."""
+        return self._is_abandoned and not self._has_ended_root
 
     def _intercept(self) -> None:
         session = self.session
@@ -108,6 +118,7 @@ class AutoSessionGuard(SessionGuard):
         for connection in sqlalchemy_compat.list_connections(root):
             self._join(connection)
         if root.is_active:
+            self.checkpoint.connect_for_settings()
             sqlalchemy_compat.prepare_transaction(root)
         if not sqlalchemy_compat.is_prepared(root):
             SessionTransaction.commit(root)  # raises SQLAlchemy's error
@@ -130,6 +141,7 @@ class AutoSessionGuard(SessionGuard):
 
     def _end_root(self, root: SessionTransaction, invalidate: bool = False) -> None:
         """Keep listeners from clearing the state that they have collected for `after_commit`."""
+        self._has_ended_root = True
         close = partial(end_locally, SessionTransaction.close, root, invalidate)
         if self._has_committed:
             self._unannounced.append(root)
@@ -194,8 +206,14 @@ class AutoSessionGuard(SessionGuard):
             if self._is_about_to_flush:
                 self._abort_interrupted_flush()
             self._check_rollback()
+            self._save_unjoined_settings()
         finally:
             end_locally(partial(SessionTransaction.rollback, root, **options))
+
+    def _save_unjoined_settings(self, *, commits: bool = False) -> None:
+        if self._scope.has_earlier_connections:
+            with self._scope.lock_handover():
+                self.checkpoint.save_unjoined_settings(commits=commits)
 
     @property
     def _is_about_to_flush(self) -> bool:
@@ -222,6 +240,7 @@ class AutoSessionGuard(SessionGuard):
             for guard in self._list_connection_guards():
                 if not guard.handle.is_undone_by_close:
                     guard.handle.forget_work()
+            self._save_unjoined_settings()
         finally:
             close()
 
@@ -311,8 +330,7 @@ class AutoSessionGuard(SessionGuard):
         announces = self._ended and not session.in_transaction()
         try:
             try:
-                if self.transaction._hooks.will_retry:  # type: ignore[attr-defined]
-                    save_unjoined_settings(session)
+                self._save_unjoined_settings()
             finally:
                 Session.rollback(session)
             if announces:
@@ -330,6 +348,8 @@ class AutoSessionGuard(SessionGuard):
     def _apply_commit(self) -> None:
         session = self.session
         if self._is_abandoned:
+            if self._is_left_open:
+                self._save_unjoined_settings(commits=True)
             self._unannounced.append(self._root)
             commit = partial(super()._apply_outcome, is_committed=True)
             muted = partial(sqlalchemy_compat.call_muted, session, "after_commit", commit)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from collections.abc import Collection
 from contextlib import suppress
 from typing import Any
 
@@ -24,10 +25,11 @@ from syncpoint.coordinator.transaction.context import (
     suspended_transaction,
 )
 
-from ...sql_scanner import Effect, scan, split_statements
+from ...sql_scanner import Effect, Summary, may_write, scan, split_statements
 from ..direct_writes import SavepointRecords
 from ..interface import ROLLBACK_FIXTURE_HINT, SQLDatabase, is_branch_over, unwrap_proxy
 from . import sqlalchemy_compat
+from .local_settings import OwnSettings, SettingsSwitch, find_tenant_settings, may_change_settings
 from .participant_pool import dispose_copies
 from .savepoints import NestedBlock, SessionSavepoint
 from .scope import (
@@ -49,6 +51,7 @@ from .shared_connection import (
     find_volatile_calls,
     refuse,
 )
+from .state import LocalSettings
 
 _listeners_lock = threading.Lock()
 
@@ -57,6 +60,11 @@ class ConnectionGuard(Guard):
     """An enlisted `Connection`, whose statements go through `handle` to the branch."""
 
     is_executing = False
+    settings: OwnSettings | None = None
+    """The settings that must be in effect for its statements."""
+    _changed_settings: Collection[str] = ()
+    """Those that its current statement sets."""
+    _locked_switch: SettingsSwitch | None = None
 
     def __init__(self, scope: Scope, connection: Connection, handle: ConnectionHandle) -> None:
         super().__init__(scope, connection)
@@ -157,7 +165,30 @@ class ConnectionGuard(Guard):
         self.shared.set_modes({key: options.pop(key) for key in MODES if key in options})
         return Connection.execution_options(self.connection, **options)
 
-    def before_execute(self, statement: str) -> str:
+    def inherit_settings(self, owner: object, settings: LocalSettings) -> None:
+        """Give the connection the settings that it or its session had before the transaction."""
+        if settings:
+            self.settings = self._get_switch().inherit(owner, settings)
+
+    def activate_settings(self) -> None:
+        """Put its settings into effect now, for work that does not go through SQLAlchemy."""
+        if self.settings is None or self.is_over or self.is_executing:
+            return
+        switch = self._get_switch()
+        self._lock_statement()
+        try:
+            switch.activate(self)
+        finally:
+            self._end_statement()
+
+    def _get_switch(self) -> SettingsSwitch:
+        shared = self.shared
+        if shared.settings is None:
+            with shared.statement_lock:
+                shared.settings = shared.settings or SettingsSwitch(self._scope, shared)
+        return shared.settings
+
+    def before_execute(self, statement: str, parameters: Any) -> str:
         """Raise unless the statement may run in the branch; return the text to send."""
         if self.is_over:
             raise TransactionError("this connection cannot be used: its transaction is over")
@@ -180,29 +211,54 @@ class ConnectionGuard(Guard):
         if savepoint and statement.endswith(savepoint[1]):
             statement += self._suffix  # each Connection counts its savepoints from 1
         skips_release = False
-        if savepoint:
-            skips_release = savepoint[0] == "release" and self._precedes_other(savepoint[1])
-            self._track_records(*savepoint)
-        if self.mode in AUTOMATIC:
+        is_automatic = self.mode in AUTOMATIC
+        if is_automatic:
             summary = scan(statement, self.shared.dialect.name)
-            if summary.commands != ("select",):
-                self._notify_others(savepoint, is_write=summary.effect is Effect.WRITES)
-        if self.transaction.blocking and not self._holds_lock:
-            acquire = self.shared.statement_lock.acquire
-            self._holds_lock = acquire(blocking=False) or acquire(timeout=self._seconds_left)
-            if not self._holds_lock:
-                raise TransactionAborted("another thread kept the connection until the deadline")
+            self._changed_settings = ()
+            if summary.effect is not Effect.WRITES or summary.calls or len(summary.commands) > 1:
+                self._note_settings(statement, parameters, summary, is_nested=bool(savepoint))
+        self._lock_statement()
         try:
+            if is_automatic and self.shared.settings is not None:
+                self.shared.settings.before_statement(self, summary, self._changed_settings)
+            if savepoint:
+                skips_release = savepoint[0] == "release" and self._precedes_other(savepoint[1])
+                self._track_records(*savepoint)
+            if is_automatic and summary.commands != ("select",):
+                self._notify_others(savepoint, is_write=summary.effect is Effect.WRITES)
             if self.shared.savepoint is not None:
                 self.shared.savepoint.before_statement(self, statement, is_nested=bool(savepoint))
             self.is_executing = True
             branch.before_statement(statement)
-            if self.mode in AUTOMATIC and not self.is_explicit:
+            if is_automatic and not self.is_explicit:
                 self._classify(statement, summary.effect, is_savepoint=savepoint is not None)
         except BaseException:
             self._end_statement()
             raise
         return "SELECT 1" if skips_release else statement
+
+    def _note_settings(
+        self, statement: str, parameters: Any, summary: Summary, *, is_nested: bool
+    ) -> None:
+        """Find the settings that a statement changes, and the savepoints that could undo some."""
+        if "savepoint" in summary.commands and not is_nested:
+            self.shared.has_direct_savepoints = True
+        if may_change_settings(summary) and self.shared.dialect.name == "postgresql":
+            self._changed_settings = find_tenant_settings(statement, parameters)
+            if self._changed_settings:
+                self._get_switch()
+
+    def _lock_statement(self) -> None:
+        """Wait for the statements of other threads, and of other tasks if any has settings."""
+        if not self.transaction.blocking:
+            switch = self.shared.settings
+            if switch is not None and self._locked_switch is None and switch.acquire():
+                self._locked_switch = switch
+        elif not self._holds_lock:
+            acquire = self.shared.statement_lock.acquire
+            self._holds_lock = acquire(blocking=False) or acquire(timeout=self._seconds_left)
+            if not self._holds_lock:
+                raise TransactionAborted("another thread kept the connection until the deadline")
 
     def _precedes_other(self, name: str) -> bool:
         """Return True if releasing a savepoint would destroy that of another connection."""
@@ -253,12 +309,17 @@ class ConnectionGuard(Guard):
         if savepoint and not self.connection.in_nested_transaction():
             self._runner = runner
             self._scope.savepoint_owners.add(self)
-        for other in list(self._scope.savepoint_owners - {self}):
-            if other.shared is self.shared and (is_write or other._runner != runner):
-                other._interleaved.update(other._had_writes)
+        if self._scope.savepoint_owners:
+            self._mark_interleaved(None if is_write else runner)
         if savepoint is None:
             for note_write in list(self._scope.expiring.values()):
                 note_write(self.connection)
+
+    def _mark_interleaved(self, exempt_runner: object = None) -> None:
+        """Make a rollback to an open savepoint of another connection abort the transaction."""
+        for other in list(self._scope.savepoint_owners - {self}):
+            if other.shared is self.shared and other._runner != exempt_runner:
+                other._interleaved.update(other._had_writes)
 
     def after_execute(self, statement: str, rowcount: int) -> None:
         self.shared.last_error = None
@@ -268,10 +329,20 @@ class ConnectionGuard(Guard):
         try:
             if self.mode in AUTOMATIC:
                 self._track_writes(statement)
+                if self.shared.settings is not None:
+                    self._track_settings(self.shared.settings, statement)
         finally:
             self._end_statement()
         if self.shared.branch is not None:
             self.shared.branch.after_statement(statement, rowcount)
+
+    def _track_settings(self, switch: SettingsSwitch, statement: str) -> None:
+        savepoint = _find_savepoint(self.connection, statement)
+        is_rollback = savepoint is not None and savepoint[0] == "rollback"
+        if is_rollback or self._changed_settings:
+            switch.after_change(self, is_rollback=is_rollback)
+        elif may_write(statement, "postgresql"):
+            switch.after_write(self)
 
     def reject_running_writer(self) -> None:
         """Abort if another task is between its writes and its `commit()`."""
@@ -308,6 +379,8 @@ class ConnectionGuard(Guard):
         elif is_write_statement(self.connection, statement) or self._has_function_written():
             if self.mode is EnlistMode.STRICT and not handle.has_uncommitted_writes:
                 self.transaction.before_commit(self._reject_uncommitted)
+            if self._scope.savepoint_owners:  # the write may have waited behind a SAVEPOINT
+                self._mark_interleaved()
             handle.has_uncommitted_writes = True
             self.shared.write_count += 1
             if not self.transaction.blocking:
@@ -328,6 +401,9 @@ class ConnectionGuard(Guard):
             self._holds_lock = False
             with suppress(RuntimeError):  # a listener's error has left it with another thread
                 self.shared.statement_lock.release()
+        elif (switch := self._locked_switch) is not None:
+            self._locked_switch = None
+            switch.release()
 
     def end(self, ending: Ending) -> None:
         """Give the `Connection` its own pooled connection back, and close it if that is due."""
@@ -436,7 +512,7 @@ def _before_execute(
         # An earlier listener may have added a comment. SQLAlchemy ignores `insert` for this event.
         original = getattr(context, "statement", None)
         original = original if original and original in statement else statement
-        statement = statement.replace(original, guard.before_execute(original), 1)
+        statement = statement.replace(original, guard.before_execute(original, parameters), 1)
     return statement, parameters
 
 

@@ -49,16 +49,17 @@ from ..interface import ROLLBACK_FIXTURE_HINT, ORMReader, SQLDatabase, Statement
 from . import auto_enlist as automatic
 from . import snapshots, sqlalchemy_compat, unenlisted
 from .after_end import watch_if_aborted
+from .auto_enlist_strict import AutoSessionGuard
 from .enlisted_connection import ConnectionGuard, begin_guarded, listen
 from .enlisted_session import SessionGuard
 from .expiry import expire_deferred
 from .handover import (
     SessionHandover,
-    apply_settings,
     hand_over_connection,
     is_defined_in,
     is_for_outbox,
 )
+from .local_settings import apply_settings
 from .participant_pool import ParticipantPool, get_own_pool
 from .scope import AUTOMATIC, Scope, SessionOver, find_guard, get_scope, reject_twophase
 from .shared_connection import MODES, doom, end_listeners_work, is_autocommit, refuse
@@ -353,6 +354,8 @@ class SQLAlchemyIntegration:
                 guard = automatic.join_session(target, bind.dialect)
                 bind = next(iter(sqlalchemy_compat.list_session_connections(target)), bind)
             joined = _begin(scope, database, bind, lock)
+            if isinstance(guard, AutoSessionGuard):
+                guard.checkpoint.connect_for_settings()
             guard = guard or joined
         elif guard is not None:
             _begin(scope, database, bind, lock)
@@ -442,7 +445,7 @@ def _enlist_session(
             + ROLLBACK_FIXTURE_HINT
         )
     with scope.lock_handover():
-        handover = SessionHandover(session, bind, database)
+        handover = SessionHandover(scope.transaction, session, bind, database)
     try:
         source = handover.connection or bind
         options = handover.options.get(source) if isinstance(source, Engine) else None

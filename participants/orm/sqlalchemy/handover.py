@@ -11,26 +11,30 @@ an asynchronous session cannot load on access.
 from __future__ import annotations
 
 import logging
-import re
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, nullcontext, suppress
+from collections.abc import Callable
+from contextlib import closing, suppress
 from contextvars import ContextVar
 from functools import cache
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
+from weakref import ref
 
 from sqlalchemy import Connection, Dialect, Engine, event, inspect
 from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 from sqlalchemy.orm.attributes import set_committed_value
 
-from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.adapter import ConfigurationError, Transaction, TransactionAborted
 from syncpoint.coordinator.runtime.log_setup import emit
+from syncpoint.coordinator.transaction.context import suspend_transaction
 
+from ...sql_scanner import Effect, scan
 from ..interface import SQLDatabase, open_transaction_error
 from . import sqlalchemy_compat
 from .expiry import copy_loaded, defer_expiry
+from .local_settings import apply_settings, build_settings, may_change_settings, use_driver
+from .savepoints import list_binds
 from .scope import guards
-from .shared_connection import LIBPQ_IDLE, MODES, ConnectionHandle
+from .shared_connection import LIBPQ_IDLE, MODES
 from .state import (
     ConnectionOptions,
     LocalSettings,
@@ -42,7 +46,11 @@ from .state import (
 
 logger = logging.getLogger("syncpoint.postgres")
 
-_SETTING = re.compile(r"\bSET\b|\bset_config\b", re.IGNORECASE)
+_LOST_SETTINGS = (
+    "the session's settings could not be read before the abort, so a retry would run without them: "
+    "repeat the request, call rollback() to continue without them, or run SET inside the "
+    "transactional function"
+)
 
 
 def _find_read_connection(session: Session, bind: Engine | Connection) -> Connection | None:
@@ -60,7 +68,11 @@ def _find_read_connection(session: Session, bind: Engine | Connection) -> Connec
 
 
 def hand_over_connection(
-    connection: Connection, database: SQLDatabase, *, keeps_settings: bool = False
+    connection: Connection,
+    database: SQLDatabase,
+    *,
+    keeps_settings: bool = False,
+    commits: bool = True,
 ) -> LocalSettings:
     """End the server's transaction of a connection that has only read; return its settings.
 
@@ -72,10 +84,10 @@ def hand_over_connection(
         return ()
     if (history := ORMConnectionState.of(connection).history) and history.statements == []:
         return ()  # only begin() was called, so the isolation level is no obstacle
-    return _end_read(connection, database, keeps_settings)
+    return _end_read(connection, database, keeps_settings=keeps_settings, commits=commits)
 
 
-def _end_read(connection: Connection, database: SQLDatabase, keeps_settings: bool) -> LocalSettings:
+def _end_read(connection: Connection, database: SQLDatabase, **options: bool) -> LocalSettings:
     if connection.in_nested_transaction():
         raise open_transaction_error("has a savepoint", "Enlist before begin_nested()")
     history = ORMConnectionState.of(connection).history
@@ -84,60 +96,7 @@ def _end_read(connection: Connection, database: SQLDatabase, keeps_settings: boo
         fix = "Call commit() before enlist(), or enlist before its first statement"
         raise open_transaction_error(problem, fix)
     with use_driver(connection) as driver:
-        return database.end_read_transaction(
-            driver, history.statements, keeps_settings=keeps_settings
-        )
-
-
-def apply_settings(connection: Connection, settings: LocalSettings) -> None:
-    """Set each setting for the rest of the connection's transaction."""
-    for statement, parameters in settings:
-        if history := ORMConnectionState.of(connection).history:
-            history.record(statement, [parameters])
-        with (
-            use_driver(connection) as driver,
-            _announce_statement(connection, statement),
-            closing(driver.cursor()) as cursor,
-        ):
-            cursor.execute(statement, parameters)
-
-
-@contextmanager
-def _announce_statement(connection: Connection, statement: str) -> Iterator[None]:
-    """Let the connection's branch serialize a statement with those of an outbox."""
-    proxy = connection.connection
-    if not isinstance(proxy, ConnectionHandle) or proxy.shared.is_over:
-        yield
-        return
-    branch = proxy.shared.require_branch()
-    branch.before_statement(statement)
-    try:
-        yield
-    except BaseException as error:
-        branch.note_error(error)
-        raise
-    branch.after_statement(statement, 0)
-
-
-@contextmanager
-def use_driver(connection: Connection) -> Iterator[Any]:
-    """Yield the DBAPI connection, which fires no events, and report errors as SQLAlchemy does."""
-    dialect = connection.dialect
-    proxy: Any = connection.connection
-    is_shared = isinstance(proxy, ConnectionHandle) and not proxy.shared.is_over
-    driver = proxy.shared.dbapi_connection if is_shared else proxy.dbapi_connection
-    try:
-        with proxy.hand_over() if is_shared else nullcontext():
-            yield driver
-    except dialect.loaded_dbapi.Error as error:
-        if is_lost := dialect.is_disconnect(error, driver, None):
-            connection.invalidate(error)
-        base = dialect.loaded_dbapi.Error
-        raise DBAPIError.instance(None, None, error, base, False, is_lost, dialect) from error
-    except BaseException as error:
-        if not isinstance(error, Exception):  # cancelled in the middle of an exchange
-            connection.invalidate(error)
-        raise
+        return database.end_read_transaction(driver, history.statements, **options)
 
 
 class SessionCheckpoint:
@@ -146,24 +105,38 @@ class SessionCheckpoint:
     `removed` is an item whose removal from a collection enlists the session. `pop()` fires its
     event afterwards, but that change belongs to the transaction.
 
+    The settings belong to the checkpoint for as long as the session is enlisted, whichever of its
+    transactions and connections end meanwhile. Afterwards they pass to its next transaction.
+
     Raises:
         ConfigurationError: An abort has discarded changes or settings that preceded the previous
-            `enlist`.
+            `enlist`. This transaction aborts too.
     """
 
-    has_lost_settings = False
+    _has_lost_settings = False
+    _has_lost_writes = False
 
     def __init__(
-        self, session: Session, dialect: Dialect, *, has_read: bool, removed: object = None
+        self,
+        transaction: Transaction,
+        session: Session,
+        dialect: Dialect,
+        *,
+        has_read: bool,
+        removed: object = None,
     ) -> None:
         root = session.get_transaction()
-        inherited = None if root is None else RootState.of(root).settings
-        self.settings = dict(inherited) if inherited else {}
+        inherited = None if root is None else RootState.of(root)
+        self.settings = dict(inherited.settings) if inherited and inherited.settings else {}
         """The local settings on each engine that has any."""
         self.is_in_block = sqlalchemy_compat.is_in_block(session)
         self.options = get_options(root)
+        self._transaction: ref[Any] = ref(transaction)  # a connection may keep the checkpoint
         self._session = session
         self._is_async = dialect.is_async
+        self._unapplied = set(self.settings)
+        """The engines whose settings have yet to be applied in this transaction."""
+        self._has_used_settings = bool(self.settings) and not (inherited and inherited.is_optional)
         self._resume_block: Callable[[], None] = lambda: None
         self._values: dict[InstanceState[Any], dict[str, Any]] = {}
         self._instances: list[object] = []  # a state does not keep its object alive
@@ -173,22 +146,28 @@ class SessionCheckpoint:
         self._state = SessionState.of(session)
         abort = self._state.abort
         self._has_read = has_read or (abort is not None and abort.has_read)
+        if inherited is not None and inherited.has_lost_settings:
+            _reject(transaction, _LOST_SETTINGS)
         if abort is not None:
-            self._reject_incomplete_retry(abort)
+            self._reject_incomplete_retry(transaction, abort)
 
-    def _reject_incomplete_retry(self, abort: SessionAbort) -> None:
-        if abort.has_lost_settings:
-            abort.has_lost_settings = False
-            raise ConfigurationError(
-                "the session's settings could not be read before the abort, so a retry would "
-                "run without them: repeat the request, or run SET inside the transactional function"
+    def _reject_incomplete_retry(self, transaction: Transaction, abort: SessionAbort) -> None:
+        is_retry = abort.retried_name == _get_name(transaction)
+        if is_retry and abort.has_lost_writes:
+            abort.has_lost_writes = False
+            _reject(
+                transaction,
+                "the session had written before it was last enlisted, and that transaction's abort "
+                "rolled the writes back, so a retry would commit without them: write inside the "
+                "transactional function",
             )
-        if self._changes < abort.lost_changes:
+        if (is_retry or abort.has_read) and self._changes < abort.lost_changes:
             abort.lost_changes = 0
-            raise ConfigurationError(
+            _reject(
+                transaction,
                 "the session had unflushed changes when it was last enlisted, and that "
                 "transaction's abort discarded them, so a retry would commit without them: add "
-                "and change objects inside the transactional function"
+                "and change objects inside the transactional function",
             )
 
     def take_over(self) -> None:
@@ -224,14 +203,18 @@ class SessionCheckpoint:
         ):
             sqlalchemy_compat.begin_again(self._session, connection)
             ORMConnectionState.of(connection).checkpoint = self
-            self._apply_settings(connection)
+            self.provide_settings(connection)
 
-    def save_settings(self, connection: Connection, settings: LocalSettings) -> None:
-        """Remember the result of `hand_over_connection`."""
+    def save_settings(
+        self, connection: Connection, settings: LocalSettings, *, is_used: bool = True
+    ) -> None:
+        """Remember the result of `hand_over_connection`. `is_used` is False if it does not join."""
+        self._unapplied.discard(connection.dialect)
         if not settings:
             self.settings.pop(connection.dialect, None)
             return
         self.settings[connection.dialect] = settings
+        self._has_used_settings |= is_used
         # Only a participant's settings can be read, so an engine such as its replica shares them.
         for other in sqlalchemy_compat.list_session_connections(self._session):
             state = ORMConnectionState.of(other)
@@ -239,18 +222,65 @@ class SessionCheckpoint:
             if is_unreadable and other.dialect.driver == connection.dialect.driver:
                 self.settings[other.dialect] = settings
 
-    def _apply_settings(self, connection: Connection) -> None:
-        apply_settings(connection, self.settings.get(connection.dialect, ()))
-
-    def leave(self, is_committed: bool) -> None:
-        """Finish after the session's transaction has ended, and prepare a retry after an abort."""
-        self._resume_block()
-        if not is_committed:
-            resume_block = sqlalchemy_compat.suspend_ended_block(self._session)
+    def save_unjoined_settings(self, *, commits: bool = False) -> None:
+        """Save the settings of the connections that have not joined, whose transactions now end."""
+        for connection in sqlalchemy_compat.list_session_connections(self._session):
+            state = ORMConnectionState.of(connection)
+            if state.checkpoint is not self or state.participant is None or connection in guards:
+                continue
+            statements = (state.history and state.history.statements) or ()
+            summaries = [scan(statement, connection.dialect.name) for statement, _ in statements]
+            self._has_lost_writes |= any(each.effect is Effect.WRITES for each in summaries)
+            if connection.dialect.name != "postgresql":  # settings do not end with a transaction
+                continue
+            are_lost = connection.invalidated
             try:
+                database = state.participant._sql_database()
+                if settings := hand_over_connection(
+                    connection, database, keeps_settings=True, commits=commits
+                ):
+                    self.save_settings(connection, settings, is_used=False)
+            except (ConfigurationError, DBAPIError):  # it has done more than read, or is lost
+                are_lost = True
+            if are_lost and connection.dialect not in self.settings:
+                self._has_lost_settings |= any(map(may_change_settings, summaries))
+
+    def provide_settings(self, connection: Connection) -> None:
+        """Apply the settings to a connection on which the session has just begun."""
+        if not (settings := self.settings.get(connection.dialect)):
+            return
+        self._unapplied.discard(connection.dialect)
+        self._has_used_settings = True
+        guard: Any = guards.get(connection)
+        if guard is None:
+            apply_settings(connection, settings)
+        else:
+            guard.inherit_settings(self, settings)
+            guard.activate_settings()
+
+    def connect_for_settings(self) -> None:
+        """In a retry, apply the settings at a point where the first attempt's connections join."""
+        for bind in list(list_binds(self._session)) if self._unapplied else ():
+            if bind.dialect in self._unapplied:
+                self._unapplied.remove(bind.dialect)
+                Session.connection(self._session, {"bind": bind})
+
+    def leave(self, is_committed: bool, *, keeps_settings: bool = False) -> None:
+        """Finish after the session's transaction has ended, and prepare a retry after an abort.
+
+        With `keeps_settings`, the settings also outlast a commit.
+        """
+        self._resume_block()
+        if is_committed and not (keeps_settings and self.settings):
+            return
+        resume_block = sqlalchemy_compat.suspend_ended_block(self._session)
+        try:
+            if is_committed:
+                self._pass_on_settings(is_optional=True)
+            else:
                 self._restore()
-            finally:
-                resume_block()
+        finally:
+            resume_block()
 
     def _save_objects(self) -> None:
         """Remember the loaded attributes of the session's objects, as before any change."""
@@ -270,15 +300,37 @@ class SessionCheckpoint:
                 for name, value in values.items():
                     set_committed_value(instance, name, value)
                 restored[state] = list(values)
+        transaction = self._transaction()
+        may_be_retried = transaction is not None and transaction._hooks.may_be_retried
         self._state.abort = SessionAbort(
-            restored, self._has_read, self._changes if self._has_read else 0, self.has_lost_settings
+            restored,
+            self._has_read,
+            lost_changes=self._changes,
+            has_lost_writes=self._has_lost_writes,
+            retried_name=_get_name(transaction) if may_be_retried else None,
         )
         if restored and not self._has_read:
             defer_expiry(session, list(restored))
-        if self.settings:
-            _defer_settings(session, self.settings)
+        if self.settings or self._has_lost_settings:
+            self._pass_on_settings(is_optional=not (self._has_used_settings or self.options))
         if self.options:
-            reuse_options(session.get_transaction() or Session.begin(session), self.options)
+            reuse_options(_begin_outside(session), self.options)
+
+    def _pass_on_settings(self, *, is_optional: bool) -> None:
+        """Begin a transaction of the session that applies the settings before its first statement.
+
+        They end with that transaction, as the originals would have.
+        """
+        session = self._session
+        if not event.contains(session, "after_begin", _apply_inherited):
+            event.listen(session, "after_begin", _apply_inherited)
+        root = _begin_outside(session)
+        state = RootState.of(root)
+        state.settings = self.settings
+        state.is_optional = is_optional
+        if self._has_lost_settings:
+            state.has_lost_settings = True
+            vars(root)[sqlalchemy_compat.ACQUIRE_CONNECTION] = _reject_connection
 
 
 class SessionHandover(SessionCheckpoint):
@@ -294,9 +346,15 @@ class SessionHandover(SessionCheckpoint):
         ConfigurationError: The session's transaction has done more than read. It is still open.
     """
 
-    def __init__(self, session: Session, bind: Engine | Connection, database: SQLDatabase) -> None:
+    def __init__(
+        self,
+        transaction: Transaction,
+        session: Session,
+        bind: Engine | Connection,
+        database: SQLDatabase,
+    ) -> None:
         self.connection = _find_read_connection(session, bind)
-        super().__init__(session, bind.dialect, has_read=self.connection is not None)
+        super().__init__(transaction, session, bind.dialect, has_read=self.connection is not None)
         if self.connection is not None:
             settings = _end_read(self.connection, database, keeps_settings=True)
             self.save_settings(self.connection, settings)
@@ -308,6 +366,9 @@ class SessionHandover(SessionCheckpoint):
         elif self.settings:
             self._session.connection()  # applies the deferred settings
         super().enter()
+
+    def _apply_settings(self, connection: Connection) -> None:
+        apply_settings(connection, self.settings.get(connection.dialect, ()))
 
     def cancel(self) -> None:
         """Let the session continue on its own, because the branch could not begin."""
@@ -323,23 +384,32 @@ class SessionHandover(SessionCheckpoint):
         self.leave(is_committed=False)
 
 
-def save_unjoined_settings(session: Session) -> None:
-    """Before a rollback, save the local settings of connections that have yet to join."""
-    for connection in sqlalchemy_compat.list_session_connections(session):
-        state = ORMConnectionState.of(connection)
-        if state.checkpoint is None or state.participant is None or connection in guards:
-            continue
-        statements = (state.history and state.history.statements) or ()
-        are_lost = connection.invalidated
-        try:
-            database = state.participant._sql_database()
-            if settings := hand_over_connection(connection, database, keeps_settings=True):
-                state.checkpoint.save_settings(connection, settings)
-        except (ConfigurationError, DBAPIError):  # it has done more than read, or is disconnected
-            are_lost = True
-        is_known = connection.dialect in state.checkpoint.settings
-        if are_lost and not is_known and connection.dialect.name == "postgresql":
-            state.checkpoint.has_lost_settings |= any(_SETTING.search(sql) for sql, _ in statements)
+def _reject(transaction: Transaction, message: str) -> NoReturn:
+    transaction.doom(TransactionAborted(message))  # catching the error must not commit the rest
+    raise ConfigurationError(message)
+
+
+def _reject_connection(*_: object) -> NoReturn:
+    raise ConfigurationError(_LOST_SETTINGS)
+
+
+def _get_name(transaction: Any) -> str:
+    return str(transaction._driver.description.name)
+
+
+def _begin_outside(session: Session) -> SessionTransaction:
+    """Return the session's transaction. A new one does not join the caller of `requires_new`."""
+    with suspend_transaction():
+        return session.get_transaction() or Session.begin(session)
+
+
+def end_optional_transaction(session: Session) -> None:
+    """End a transaction that exists only to carry settings, so that `begin()` does not raise."""
+    root = session.get_transaction()
+    if root is None or not RootState.of(root).is_optional:
+        return
+    if not (sqlalchemy_compat.list_connections(root) or session.new or session.dirty):
+        root.close()
 
 
 def _is_only_change(state: Any, removed: object) -> bool:
@@ -376,18 +446,9 @@ def reuse_options(root: SessionTransaction, options: ConnectionOptions) -> None:
         sqlalchemy_compat.set_default_options(root, get_defaults)
 
 
-def _defer_settings(session: Session, settings: dict[Dialect, LocalSettings]) -> None:
-    """Begin a transaction on an idle session that applies the settings before its first statement.
-
-    They end with that transaction, as the originals would have.
-    """
-    if not event.contains(session, "after_begin", _apply_deferred):
-        event.listen(session, "after_begin", _apply_deferred)
-    RootState.of(session.get_transaction() or Session.begin(session)).settings = settings
-
-
-def _apply_deferred(_: Session, transaction: SessionTransaction, connection: Connection) -> None:
-    if settings := RootState.of(transaction).settings:
+def _apply_inherited(_: Session, transaction: SessionTransaction, connection: Connection) -> None:
+    has_own = getattr(guards.get(connection), "settings", None) is not None
+    if not has_own and (settings := RootState.of(transaction).settings):
         apply_settings(connection, settings.get(connection.dialect, ()))
 
 
@@ -460,9 +521,7 @@ def find_conflicting_settings(
         driver.commit()
     if not has_conflict:
         return ()
-    markers = "$1, $2" if held.dialect.driver == "asyncpg" else "%s, %s"
-    query = f"SELECT set_config({markers}, true)"
-    return [(query, ("search_path", own.search_path)), (query, ("role", own.role))]
+    return build_settings(held.dialect, {"search_path": own.search_path, "role": own.role})
 
 
 def _misses_outbox(held: Connection, cursor: Any, own: _State, participant: str) -> bool:

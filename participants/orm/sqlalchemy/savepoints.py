@@ -94,7 +94,7 @@ class NestedBlock:
             connections = sqlalchemy_compat.list_connections(self._nested)
             if any(each.dialect is shared.dialect for each in connections):
                 return
-            binds = _list_binds(self._nested.session)
+            binds = list_binds(self._nested.session)
             bind = next((each for each in binds if each.dialect is shared.dialect), None)
             if bind is None:
                 return
@@ -175,7 +175,7 @@ def send_surrounding(scope: Scope, database: SQLDatabase, for_record: bool) -> N
         block.send_savepoint(shared, blocks[:depth], for_record=for_record)
 
 
-def _list_binds(session: Session) -> Iterator[Engine | Connection]:
+def list_binds(session: Session) -> Iterator[Engine | Connection]:
     """Yield the connections and engines that a session is known to use, the likeliest first."""
     yield from sqlalchemy_compat.list_session_connections(session)
     for mapper in (sqlalchemy_compat.find_last_added_mapper(session), None):
@@ -201,6 +201,9 @@ class SessionSavepoint:
 
     def is_owned_by(self, handle: ConnectionHandle) -> bool:
         return self._owner is not None and self._owner.handle is handle
+
+    def is_owned_by_other(self, guard: ConnectionGuard) -> bool:
+        return self._owner is not None and self._owner is not guard
 
     def before_statement(self, guard: ConnectionGuard, statement: str, *, is_nested: bool) -> None:
         """Set or release the savepoint. `is_nested` marks the statements of `begin_nested()`."""

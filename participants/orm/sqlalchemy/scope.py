@@ -245,6 +245,7 @@ class Scope:
                 shared.is_over = True
                 shared.abort_if_work = None
                 shared.savepoint = None
+                shared.settings = None
             for owner in self.connections:
                 sqlalchemy_compat.deactivate_savepoints(owner.connection)
             # The stack runs backwards, so sessions end before the connections that they use.

@@ -43,6 +43,7 @@ from .sqlalchemy_compat import EXECUTION_GLOBALS, BaseProxy, configured_isolatio
 from .state import EngineState
 
 if TYPE_CHECKING:
+    from .local_settings import SettingsSwitch
     from .savepoints import SessionSavepoint
 
 LIBPQ_IDLE = 0
@@ -162,8 +163,12 @@ class SharedConnection:
     """Exists once a session with `join_transaction_mode="create_savepoint"` has joined."""
     has_raw_use = False
     """True once a handle has given a cursor or the driver's connection to anyone but SQLAlchemy."""
+    has_direct_savepoints = False
+    """True once the application may have a savepoint of its own SQL or of `connection()`."""
+    settings: SettingsSwitch | None = None
+    """Exists once one of the connections has settings that choose rows."""
     handovers = 0
-    """The number of open `ConnectionHandle.hand_over` blocks."""
+    """The number of open `outside_session_savepoint` blocks."""
 
     def __init__(
         self, transaction: Transaction, database: SQLDatabase, dialect: Dialect, proxy: Any
@@ -246,6 +251,18 @@ class SharedConnection:
                 f"the connection to {self.database.participant.name} was lost", retryable=True
             )
         return self.branch or self.begin()
+
+    @contextmanager
+    def outside_session_savepoint(self) -> Iterator[None]:
+        """Let the block change settings, which the rollback of one session must not undo."""
+        with self.statement_lock:
+            self.handovers += 1
+            try:
+                if self.savepoint is not None:
+                    self.savepoint.release()
+                yield
+            finally:
+                self.handovers -= 1
 
     def set_modes(self, options: Mapping[str, Any]) -> None:
         """Apply execution options by SET TRANSACTION, since a dialect may roll back to set them."""
@@ -361,22 +378,6 @@ class ConnectionHandle(BaseProxy):
             self.shared.has_raw_use |= get_package(sys._getframe(1)) != "sqlalchemy"
         self.shared.note_access(cursor)
         return cursor
-
-    @contextmanager
-    def hand_over(self) -> Iterator[None]:
-        """Let the block apply a session's earlier settings, outside any session's savepoint."""
-        shared = self.shared
-        shared.note_access()
-        if not self.wants_savepoint:
-            self._untracked_uses += 1
-        with shared.statement_lock:
-            shared.handovers += 1
-            try:
-                if shared.savepoint is not None:
-                    shared.savepoint.release()
-                yield
-            finally:
-                shared.handovers -= 1
 
     def _use(self) -> Any:
         shared = self.shared

@@ -83,8 +83,8 @@ class ORMConnectionState(EnlistableState[Connection]):
             session joins or resumes, and cleared when the connection joins.
         participant: The participant that it would join. Set when that session joins.
         wants_savepoint: True if a session with "create_savepoint" opened it outside a transaction.
-        held: If other work has begun a branch on it, the checkout lock and the local settings
-            for its own next use, which may come from any context. That use or the scope clears it.
+        held: If other work has begun a branch on it, the checkout lock, for which its own next use
+            must wait. That use may come from any context. It or the scope clears this.
         path_and_role: Its search path and role, if they kept other work from using it. They follow
             it into any branch, also under `requires_new`, until the scope of that work clears them.
         reader: The snapshot that receives its errors.
@@ -96,7 +96,7 @@ class ORMConnectionState(EnlistableState[Connection]):
     checkpoint: Any = None
     participant: Any = None
     wants_savepoint = False
-    held: tuple[AbstractContextManager[None], LocalSettings] | None = None
+    held: AbstractContextManager[None] | None = None
     path_and_role: LocalSettings = ()
     reader: ref[ORMReader] | None = None
     pending_checks: WeakKeyDictionary[Any, WriteCandidate] | None = None
@@ -121,20 +121,38 @@ class SessionState(EnlistableState[Session]):
 
 
 class RootState(AttachedState[SessionTransaction]):
-    """The options and local settings that a session's transaction inherits from an earlier one."""
+    """The state that a session's transaction inherits from one that a global transaction ended.
+
+    Attributes:
+        options: The execution options of its connections.
+        settings: The local settings on each engine that has any.
+        has_lost_settings: True if some settings could not be read. It rejects all statements.
+        is_optional: True if the application may call `begin()` to replace it while it is unused.
+    """
 
     options: ConnectionOptions | None = None
     settings: dict[Dialect, LocalSettings] | None = None
+    has_lost_settings = False
+    is_optional = False
 
 
 @dataclass
 class SessionAbort:
-    """The effects of an abort that the session's next `enlist` must consider."""
+    """The effects of an abort that the session's next `enlist` must consider.
+
+    Attributes:
+        restored: The attributes of each object that have their earlier values, and need a refresh.
+        has_read: True if the session had a connection when it joined.
+        lost_changes: The number of objects with unflushed changes from before the transaction.
+        has_lost_writes: True if writes from before the transaction were rolled back with it.
+        retried_name: The transaction's name, if its abort was retryable.
+    """
 
     restored: dict[InstanceState[Any], list[str]]
     has_read: bool
     lost_changes: int
-    has_lost_settings: bool
+    has_lost_writes: bool
+    retried_name: str | None
 
 
 def get_state(target: Session | Connection) -> SessionState | ORMConnectionState:

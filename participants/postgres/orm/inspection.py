@@ -98,9 +98,13 @@ _EFFECTS = {
 
 
 def end_read_transaction(
-    connection: Any, history: Sequence[Statement] | None, *, keeps_settings: bool = True
+    connection: Any,
+    history: Sequence[Statement] | None,
+    *,
+    keeps_settings: bool = True,
+    commits: bool = True,
 ) -> Sequence[Statement]:
-    """Commit the server's transaction if it has only read, and return its settings.
+    """End the server's transaction if it has only read, and return its settings.
 
     They include session-level ones that select rows, because a retry or a pooler may use
     another backend.
@@ -110,7 +114,10 @@ def end_read_transaction(
     built_in = _check_server_state(connection)
     custom = _check_statements(connection, history) | _find_policy_settings(connection)
     before = _read_settings(connection, [*sorted(custom), *built_in])
-    connection.commit()
+    if commits:
+        connection.commit()
+    else:
+        connection.rollback()
     if not before:
         return []
     after = _read_settings(connection, list(before))

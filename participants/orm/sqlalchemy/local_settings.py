@@ -1,0 +1,272 @@
+"""Keep the PostgreSQL settings of each session in effect on the connection that sessions share.
+
+Settings such as `search_path`, `role` and `app.tenant` choose the rows that a statement reaches.
+The server has one set of them for a branch, so another session can replace a session's settings,
+and a rollback to another's savepoint can undo them.
+
+`SettingsSwitch.activate` therefore runs before each statement of a connection that has settings.
+It sends nothing while that connection was the last to use its settings, and no savepoint of anyone
+else surrounds them. Otherwise it saves the values of the previous connection, and restores this
+one's. It saves what the server reports, so that a function's change of a value is kept too.
+
+Not all savepoints are visible here. Values that a rollback could undo are set together with a
+*marker*, a setting that the same rollback would undo.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import closing, contextmanager, nullcontext
+from itertools import count
+from typing import TYPE_CHECKING, Any
+
+from sqlalchemy import Connection, Dialect
+from sqlalchemy.exc import DBAPIError
+
+from ...sql_scanner import Summary, strip_comments
+from ..direct_writes import get_runner
+from ..interface import find_bound_names
+from .shared_connection import ConnectionHandle, SharedConnection, TransactionLock, doom
+from .state import LocalSettings, ORMConnectionState
+
+if TYPE_CHECKING:
+    from .enlisted_connection import ConnectionGuard
+    from .scope import Scope
+
+_MARKER = "syncpoint.settings"
+_SET = re.compile(r"(?:^|;)\s*(?:re)?set\s+(?:local\s+|session\s+)?([\w$.\"]+)", re.IGNORECASE)
+_SET_CONFIG = re.compile(r"\bset_config\"?\s*\(\s*'([\w$.]+)'", re.IGNORECASE)
+_SYNONYMS = {"schema": "search_path"}
+
+
+class OwnSettings:
+    """The settings of one connection, or of all connections that a session opens in a branch.
+
+    Attributes:
+        values: Their values when they were last saved. Those on the server may be newer.
+        outlives_connection: True if the session's next connection continues with them.
+    """
+
+    def __init__(self, settings: LocalSettings = (), *, outlives_connection: bool = False) -> None:
+        self.values: dict[str, str] = dict(setting for _, setting in settings)
+        self.names = set(self.values)
+        self.outlives_connection = outlives_connection
+
+    def save(self, current: Mapping[str, str]) -> None:
+        self.values = {name: current[name] for name in self.names if name in current}
+
+
+class SettingsSwitch:
+    """The owner of the settings on one branch. It exists once a connection there has settings.
+
+    The caller holds the lock from `activate` until the end of its statement.
+    """
+
+    def __init__(self, scope: Scope, shared: SharedConnection) -> None:
+        self._scope = scope
+        self._shared = shared
+        self._active: ConnectionGuard | None = None
+        """The connection whose settings were the last to be in effect."""
+        self._marker = ""
+        """The marker's value, if a rollback could undo those settings."""
+        self._markers = count(1)
+        self._inherited: dict[object, OwnSettings] = {}
+        self._lock = TransactionLock(scope.transaction)
+        self._lock_holder: object = None
+
+    def acquire(self) -> bool:
+        """Wait for other tasks' statements. Return False if this task holds the lock already."""
+        runner = get_runner()
+        if self._lock_holder is runner:
+            return False
+        self._lock.__enter__()
+        self._lock_holder = runner
+        return True
+
+    def release(self) -> None:
+        self._lock_holder = None
+        self._lock.__exit__()
+
+    def inherit(self, owner: object, settings: LocalSettings) -> OwnSettings:
+        """Return the current state of the settings that an owner had before the transaction."""
+        if owner not in self._inherited:
+            self._inherited[owner] = OwnSettings(settings, outlives_connection=True)
+        return self._inherited[owner]
+
+    def before_statement(
+        self, guard: ConnectionGuard, summary: Summary, names: Collection[str]
+    ) -> None:
+        """Prepare a statement, which sets the settings in `names`."""
+        if names and guard.settings is None:
+            guard.settings = OwnSettings()
+        # A rollback must also work in a failed transaction, which rejects any query.
+        if guard.settings is not None and summary.commands[:1] != ("rollback",):
+            self.activate(guard)
+            guard.settings.names.update(names)
+
+    def activate(self, guard: ConnectionGuard) -> None:
+        """Put a connection's settings into effect, unless they are."""
+        own = guard.settings
+        assert own is not None
+        previous = None if self._active is None else self._active.settings
+        if own is previous and not self._marker:
+            self._active = guard
+            return
+        is_finished = self._active is None or self._active.connection.closed
+        is_needed = previous is not None and (previous.outlives_connection or not is_finished)
+        current = {}
+        if is_needed or self._marker or (previous is not None and own.values):
+            current = self._read(guard, own.names | (previous.names if previous else set()))
+        is_intact = not self._marker or current.get(_MARKER) == self._marker
+        if own is previous and is_intact:
+            self._active = guard
+            if not self._may_be_undone(guard):
+                self._marker = ""
+            return
+        if previous is not None and is_needed and is_intact:
+            previous.save(current)
+        self._active = None
+        self._marker = ""
+        changes = {name: value for name, value in own.values.items() if current.get(name) != value}
+        apply_settings(guard.connection, build_settings(self._shared.dialect, changes))
+        if own.values and self._may_be_undone(guard):
+            self._set_marker(guard)
+        self._active = guard
+
+    def after_change(self, guard: ConnectionGuard, *, is_rollback: bool) -> None:
+        """Record that a connection has changed its settings, by SET or by its own savepoint."""
+        own = guard.settings
+        if own is None:
+            return
+        is_covered = self._may_be_undone(guard) if is_rollback else self._has_other_savepoint(guard)
+        if is_rollback:  # its settings were in effect at the savepoint
+            self._active = guard
+            self._marker = ""
+        if is_covered:
+            own.save(self._read(guard, own.names))
+            self._set_marker(guard)
+
+    def after_write(self, guard: ConnectionGuard) -> None:
+        """Abort if a rollback that does not take the lock may have preceded the write."""
+        if not self._marker or self._active is not guard or not self._has_unseen_savepoints(guard):
+            return
+        if self._read(guard, ()).get(_MARKER) != self._marker:
+            reason = (
+                "another task or thread rolled back a savepoint during a session's write, which "
+                "undid the session's settings: do that write outside the savepoint"
+            )
+            doom(self._shared.transaction, reason, None)
+
+    def _may_be_undone(self, guard: ConnectionGuard) -> bool:
+        return self._has_unseen_savepoints(guard) or self._has_other_savepoint(guard)
+
+    def _has_unseen_savepoints(self, guard: ConnectionGuard) -> bool:
+        shared = self._shared
+        if shared.has_direct_savepoints or shared.has_raw_use:
+            return True
+        return shared.savepoint is not None and shared.savepoint.is_owned_by_other(guard)
+
+    def _has_other_savepoint(self, guard: ConnectionGuard) -> bool:
+        owners = (owner for owner, _ in list(self._scope.savepoints))
+        return any(owner is not guard and owner.shared is self._shared for owner in owners)
+
+    def _read(self, guard: ConnectionGuard, names: Collection[str]) -> dict[str, str]:
+        """Return the server's values of the marker and of those names that it knows."""
+        wanted = [_MARKER, *names]
+        placeholders = _list_placeholders(self._shared.dialect, len(wanted))
+        columns = ", ".join(f"current_setting({each}, true)" for each in placeholders)
+        with _open_cursor(guard.connection, "SELECT current_setting()") as cursor:
+            cursor.execute(f"SELECT {columns}", wanted)
+            row = cursor.fetchone()
+        return {name: value for name, value in zip(wanted, row, strict=True) if value is not None}
+
+    def _set_marker(self, guard: ConnectionGuard) -> None:
+        self._marker = str(next(self._markers))
+        statement = f"SET LOCAL {_MARKER} = {self._marker}"
+        with _open_cursor(guard.connection, statement) as cursor:
+            cursor.execute(statement)
+
+
+def may_change_settings(summary: Summary) -> bool:
+    """Return True if the text of a statement shows that it changes a setting."""
+    return "set" in summary.commands or "reset" in summary.commands or "set_config" in summary.calls
+
+
+def find_tenant_settings(statement: str, parameters: Any) -> set[str]:
+    """Return the names of the settings that a statement changes and that can choose rows."""
+    text = strip_comments(statement)
+    found: list[object] = [*_SET.findall(text), *_SET_CONFIG.findall(text)]
+    found += find_bound_names(statement, [parameters])
+    written = (name.replace('"', "").lower() for name in found if isinstance(name, str))
+    names = (_SYNONYMS.get(name, name) for name in written)
+    return {name for name in names if "." in name or name in ("search_path", "role")}
+
+
+def build_settings(dialect: Dialect, values: Mapping[str, str]) -> LocalSettings:
+    """Return the statements that set values locally."""
+    query = f"SELECT set_config({', '.join(_list_placeholders(dialect, 2))}, true)"
+    # The role comes last, because it may lack the privilege to change the other settings.
+    return [(query, each) for each in sorted(values.items(), key=lambda each: each[0] == "role")]
+
+
+def apply_settings(connection: Connection, settings: LocalSettings) -> None:
+    """Set each setting for the rest of the connection's transaction."""
+    for statement, parameters in settings:
+        if history := ORMConnectionState.of(connection).history:
+            history.record(statement, [parameters])
+        shared = _find_shared(connection)
+        with (
+            shared.outside_session_savepoint() if shared else nullcontext(),
+            _open_cursor(connection, statement) as cursor,
+        ):
+            cursor.execute(statement, parameters)
+
+
+@contextmanager
+def use_driver(connection: Connection) -> Iterator[Any]:
+    """Yield the DBAPI connection, which fires no events, and report errors as SQLAlchemy does."""
+    dialect = connection.dialect
+    driver = (_find_shared(connection) or connection.connection).dbapi_connection
+    try:
+        yield driver
+    except dialect.loaded_dbapi.Error as error:
+        if is_lost := dialect.is_disconnect(error, driver, None):
+            connection.invalidate(error)
+        base = dialect.loaded_dbapi.Error
+        raise DBAPIError.instance(None, None, error, base, False, is_lost, dialect) from error
+    except BaseException as error:
+        if not isinstance(error, Exception):  # cancelled in the middle of an exchange
+            connection.invalidate(error)
+        raise
+
+
+@contextmanager
+def _open_cursor(connection: Connection, statement: str) -> Iterator[Any]:
+    """Yield a cursor for a statement, which a branch serializes with those of an outbox."""
+    shared = _find_shared(connection)
+    with use_driver(connection) as driver:
+        if shared is None:
+            with closing(driver.cursor()) as cursor:
+                yield cursor
+            return
+        branch = shared.require_branch()
+        branch.before_statement(statement)
+        try:
+            with closing(driver.cursor()) as cursor:
+                yield cursor
+        except BaseException as error:
+            branch.note_error(error)
+            raise
+        branch.after_statement(statement, 0)
+
+
+def _find_shared(connection: Connection) -> SharedConnection | None:
+    proxy: Any = connection.connection
+    is_shared = isinstance(proxy, ConnectionHandle) and not proxy.shared.is_over
+    return proxy.shared if is_shared else None
+
+
+def _list_placeholders(dialect: Dialect, number: int) -> list[str]:
+    is_numbered = dialect.driver == "asyncpg"
+    return [f"${index}" if is_numbered else "%s" for index in range(1, number + 1)]
