@@ -22,7 +22,8 @@ goes to `Scope.release_at_end`. Facts that outlast a transaction are in the reco
 
 **2. It works.** A branch has one pooled connection. Each `Connection` holds a *handle* of it, whose
 commit, rollback and close do not reach the driver (`shared_connection`). Its guard checks each
-statement (`enlisted_connection`). Before the vote, `SessionGuard._prepare_commit` flushes.
+statement (`enlisted_connection`), and restores its tenant first (`local_settings`). Before the
+vote, `SessionGuard._prepare_commit` flushes.
 
 **3. It leaves.** The coordinator commits, rolls back or prepares the branch. Then the task or
 thread that leaves the transaction's block calls `Scope._end`, as an `after_end` callback. That ends

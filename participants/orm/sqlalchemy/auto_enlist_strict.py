@@ -277,13 +277,14 @@ class AutoSessionGuard(SessionGuard):
     def _before_commit(self) -> Any:
         if self.session.in_transaction():
             return super()._before_commit()
-        self.override(self.session, get_bind=self._reject_late_statement)
+        self._scope.check_after_callbacks()
+        self._reject_statements()
         return None
 
     def _prepare_commit(self) -> None:
         if not self._root.is_active and self._has_undone_flush:
             self.session.rollback()
-            self.override(self.session, get_bind=self._reject_late_statement)
+            self._reject_statements()
         else:
             super()._prepare_commit()
 

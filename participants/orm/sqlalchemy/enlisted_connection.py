@@ -10,6 +10,7 @@ import asyncio
 import threading
 from collections.abc import Collection
 from contextlib import suppress
+from itertools import takewhile
 from typing import Any
 
 from sqlalchemy import Connection, Engine, event
@@ -41,6 +42,7 @@ from .scope import (
     Scope,
     guards,
     other_transaction_error,
+    reject_use_in_ended_block,
 )
 from .shared_connection import (
     MODES,
@@ -65,6 +67,8 @@ class ConnectionGuard(Guard):
     _changed_settings: Collection[str] = ()
     """Those that its current statement sets."""
     _locked_switch: SettingsSwitch | None = None
+    _destroyed: frozenset[str] = frozenset()
+    """Its savepoints that another connection's rollback to an earlier one has destroyed."""
 
     def __init__(self, scope: Scope, connection: Connection, handle: ConnectionHandle) -> None:
         super().__init__(scope, connection)
@@ -222,7 +226,7 @@ class ConnectionGuard(Guard):
             if is_automatic and self.shared.settings is not None:
                 self.shared.settings.before_statement(self, summary, self._changed_settings)
             if savepoint:
-                skips_release = savepoint[0] == "release" and self._precedes_other(savepoint[1])
+                skips_release = self._check_savepoint(*savepoint)
                 self._track_records(*savepoint)
             if is_automatic and summary.commands != ("select",):
                 self._notify_others(savepoint, is_write=summary.effect is Effect.WRITES)
@@ -260,14 +264,28 @@ class ConnectionGuard(Guard):
             if not self._holds_lock:
                 raise TransactionAborted("another thread kept the connection until the deadline")
 
-    def _precedes_other(self, name: str) -> bool:
-        """Return True if releasing a savepoint would destroy that of another connection."""
-        for guard, open_name in reversed(list(self._scope.savepoints)):
-            if guard is self and open_name == name:
-                break
-            if guard is not self and guard.shared is self.shared:
-                return True
-        return False
+    def _check_savepoint(self, command: str, name: str) -> bool:
+        """Consider the savepoints of other connections. Return True to omit a RELEASE."""
+        if name in self._destroyed:
+            if command == "rollback":
+                reason = (
+                    "a savepoint cannot be rolled back, because another session's rollback to an "
+                    "earlier savepoint has destroyed it: call session.connection() at the start of "
+                    "each begin_nested() block, and do not run such blocks concurrently"
+                )
+                self._scope.savepoints.pop((self, name), None)
+                self.transaction.doom(TransactionAborted(reason))
+                raise TransactionAborted(reason)
+            return True
+        later = [] if command == "savepoint" else self._list_later_savepoints(name)
+        for guard, later_name in later if command == "rollback" else ():
+            guard._destroyed |= {later_name}
+        return command == "release" and bool(later)  # it would destroy them
+
+    def _list_later_savepoints(self, name: str) -> list[tuple[ConnectionGuard, str]]:
+        """Return the open savepoints that other connections have set since one of its own."""
+        later = takewhile(lambda each: each != (self, name), reversed(list(self._scope.savepoints)))
+        return [each for each in later if each[0] is not self and each[0].shared is self.shared]
 
     def _track_records(self, command: str, name: str) -> None:
         savepoints = self._scope.savepoints
@@ -433,6 +451,8 @@ class ConnectionGuard(Guard):
                 connection.invalidate()
             if self.wants_close:
                 connection.close()
+            elif sqlalchemy_compat.has_ended_block(connection):
+                event.listen(connection, "before_execute", _reject_in_ended_block)
 
 
 def begin_guarded(
@@ -467,6 +487,11 @@ def begin_guarded(
     guard = ConnectionGuard(scope, connection, ConnectionHandle(shared, proxy))
     guard.handle.allows_commit = False
     return guard
+
+
+def _reject_in_ended_block(connection: Connection, *_: object) -> None:
+    if sqlalchemy_compat.has_ended_block(connection):
+        reject_use_in_ended_block(connection)
 
 
 def _find_savepoint(connection: Connection, statement: str) -> tuple[str, str] | None:

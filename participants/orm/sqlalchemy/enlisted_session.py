@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 from sqlalchemy import ClauseElement, Connection, Dialect, Engine, event, inspect
+from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Mapper, Session, object_mapper
 
 from syncpoint.adapter import (
@@ -22,7 +23,16 @@ from .after_end import forget_vote, watch_after_vote
 from .enlisted_connection import is_write_statement
 from .expiry import commit_without_expiry, expire_deferred, has_pydantic_objects, load_columns
 from .savepoints import watch_open_blocks
-from .scope import BeginBlock, Ending, EnlistMode, Guard, Scope, SessionOver, guards
+from .scope import (
+    BeginBlock,
+    Ending,
+    EnlistMode,
+    Guard,
+    Scope,
+    SessionOver,
+    guards,
+    reject_use_in_ended_block,
+)
 from .shared_connection import (
     doom,
     refuse,
@@ -157,6 +167,7 @@ class SessionGuard(Guard):
                 load_columns(session, self._find_connection)
 
     def _before_commit(self) -> Any:
+        self._scope.check_after_callbacks()
         return self._scope.run(self._prepare_commit)
 
     def _prepare_commit(self) -> None:
@@ -167,8 +178,20 @@ class SessionGuard(Guard):
         if not self.session.is_active:
             self.abort()  # usually a failed flush has given the reason already
             return
-        self._prepare_root()
-        self.override(self.session, get_bind=self._reject_late_statement)
+        try:
+            self._prepare_root()
+        except InvalidRequestError:
+            if not self.transaction._is_doomed:  # type: ignore[attr-defined]
+                raise  # otherwise another task has closed the session, and the abort says so
+        self._reject_statements()
+
+    def _reject_statements(self) -> None:
+        reject = self._reject_late_statement
+        self.override(self.session, get_bind=reject, begin_nested=reject, flush=self._flush_late)
+
+    def _flush_late(self, *_: object, **__: object) -> None:
+        if self.has_unflushed_changes:
+            self._reject_late_statement()
 
     def _abort_interrupted_flush(self) -> None:
         """Abort, since a flush writes NULL or nothing for objects that have left the session."""
@@ -220,6 +243,7 @@ class SessionGuard(Guard):
             if self.wants_close:
                 session.close()
             self._on_end(ending is not Ending.ABORTED)
+            sqlalchemy_compat.explain_ended_block(session, reject_use_in_ended_block)
 
     def _apply_vote(self) -> None:
         session = self.session

@@ -14,7 +14,7 @@ import logging
 from collections.abc import Callable
 from contextlib import closing, suppress
 from contextvars import ContextVar
-from functools import cache
+from functools import cache, partial
 from typing import Any, NamedTuple, NoReturn
 from weakref import ref
 
@@ -23,9 +23,13 @@ from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 from sqlalchemy.orm.attributes import set_committed_value
 
-from syncpoint.adapter import ConfigurationError, Transaction, TransactionAborted
+from syncpoint.adapter import ConfigurationError, Outcome, Transaction, TransactionAborted
 from syncpoint.coordinator.runtime.log_setup import emit
-from syncpoint.coordinator.transaction.context import suspend_transaction
+from syncpoint.coordinator.transaction.context import (
+    active_transaction,
+    suspend_transaction,
+    suspended_transaction,
+)
 
 from ...sql_scanner import Effect, scan
 from ..interface import SQLDatabase, open_transaction_error
@@ -126,11 +130,12 @@ class SessionCheckpoint:
         removed: object = None,
     ) -> None:
         root = session.get_transaction()
-        inherited = None if root is None else RootState.of(root)
+        holder = root or sqlalchemy_compat.get_ended_block(session)
+        inherited = None if holder is None else RootState.of(holder)
         self.settings = dict(inherited.settings) if inherited and inherited.settings else {}
         """The local settings on each engine that has any."""
         self.is_in_block = sqlalchemy_compat.is_in_block(session)
-        self.options = get_options(root)
+        self.options = get_options(root) if root else (inherited and inherited.options) or {}
         self._transaction: ref[Any] = ref(transaction)  # a connection may keep the checkpoint
         self._session = session
         self._is_async = dialect.is_async
@@ -173,6 +178,8 @@ class SessionCheckpoint:
     def take_over(self) -> None:
         """Keep the session's connections and objects for the transaction. Sends nothing."""
         self._resume_block = sqlalchemy_compat.suspend_ended_block(self._session)
+        if (self.settings or self.options) and not self._session.in_transaction():
+            self._pass_on(self.options, is_optional=False)  # from the ended block
         self._save_objects()
 
     def enter(self) -> None:
@@ -268,19 +275,19 @@ class SessionCheckpoint:
     def leave(self, is_committed: bool, *, keeps_settings: bool = False) -> None:
         """Finish after the session's transaction has ended, and prepare a retry after an abort.
 
-        With `keeps_settings`, the settings also outlast a commit.
+        The settings outlast a commit with `keeps_settings`, for the rest of a `begin()` block, and
+        for the rest of a surrounding transaction, which may yet be retried.
         """
         self._resume_block()
-        if is_committed and not (keeps_settings and self.settings):
-            return
-        resume_block = sqlalchemy_compat.suspend_ended_block(self._session)
-        try:
-            if is_committed:
-                self._pass_on_settings(is_optional=True)
-            else:
-                self._restore()
-        finally:
-            resume_block()
+        if not is_committed:
+            self._restore()
+        elif sqlalchemy_compat.get_ended_block(self._session) is not None:
+            self._pass_on({}, is_optional=False)
+        elif self.settings and keeps_settings:
+            self._pass_on({}, is_optional=True)
+        elif self.settings and (outermost := _find_outermost()) is not None:
+            self._pass_on({}, is_optional=True)
+            outermost.after_end(partial(_end_after_commit, self._session))
 
     def _save_objects(self) -> None:
         """Remember the loaded attributes of the session's objects, as before any change."""
@@ -311,23 +318,28 @@ class SessionCheckpoint:
         )
         if restored and not self._has_read:
             defer_expiry(session, list(restored))
-        if self.settings or self._has_lost_settings:
-            self._pass_on_settings(is_optional=not (self._has_used_settings or self.options))
-        if self.options:
-            reuse_options(_begin_outside(session), self.options)
+        self._pass_on(self.options, is_optional=not (self._has_used_settings or self.options))
 
-    def _pass_on_settings(self, *, is_optional: bool) -> None:
+    def _pass_on(self, options: ConnectionOptions, *, is_optional: bool) -> None:
         """Begin a transaction of the session that applies the settings before its first statement.
 
-        They end with that transaction, as the originals would have.
+        They end with that transaction, as the originals would have. In a block whose transaction
+        has ended, only another call can use the session, so they stay with that transaction.
         """
         session = self._session
-        if not event.contains(session, "after_begin", _apply_inherited):
-            event.listen(session, "after_begin", _apply_inherited)
-        root = _begin_outside(session)
+        block = sqlalchemy_compat.get_ended_block(session)
+        if block is None and not (self.settings or options or self._has_lost_settings):
+            return
+        with suspend_transaction():  # or it would join the caller of `requires_new`
+            root = block or session.get_transaction() or Session.begin(session)
         state = RootState.of(root)
         state.settings = self.settings
         state.is_optional = is_optional
+        reuse_options(root, options)
+        if self.settings and not event.contains(session, "after_begin", _apply_inherited):
+            event.listen(session, "after_begin", _apply_inherited)
+        if is_optional:
+            sqlalchemy_compat.call_before(session, {"begin": end_optional_transaction})
         if self._has_lost_settings:
             state.has_lost_settings = True
             vars(root)[sqlalchemy_compat.ACQUIRE_CONNECTION] = _reject_connection
@@ -397,10 +409,17 @@ def _get_name(transaction: Any) -> str:
     return str(transaction._driver.description.name)
 
 
-def _begin_outside(session: Session) -> SessionTransaction:
-    """Return the session's transaction. A new one does not join the caller of `requires_new`."""
-    with suspend_transaction():
-        return session.get_transaction() or Session.begin(session)
+def _find_outermost() -> Any:
+    """Return the first of the running transactions that surround the caller, or None."""
+    transaction = active_transaction() or suspended_transaction()
+    while transaction is not None and transaction._outer is not None:
+        transaction = transaction._outer
+    return transaction
+
+
+def _end_after_commit(session: Session, outcome: Outcome) -> None:
+    if outcome is Outcome.COMMITTED and session not in guards:
+        end_optional_transaction(session)
 
 
 def end_optional_transaction(session: Session) -> None:

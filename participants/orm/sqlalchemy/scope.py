@@ -14,7 +14,7 @@ from contextlib import ExitStack, suppress
 from enum import Enum, auto
 from functools import partial
 from itertools import chain, starmap
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, NoReturn, cast
 from weakref import WeakKeyDictionary, ref
 
 from sqlalchemy import Connection, Pool
@@ -71,6 +71,7 @@ class Scope:
     has_ended = False
     """True once the cleanup has begun. Other tasks and threads may still be running."""
     _searches_to_skip = 0
+    _has_last_check = False
 
     def __init__(self, transaction: Transaction) -> None:
         self.transaction = transaction
@@ -169,6 +170,23 @@ class Scope:
         """Send the sessions' changes that the commit would send. Call this through `run`."""
         for guard in self.sessions:
             guard.flush_pending()
+
+    def check_after_callbacks(self) -> None:
+        """Abort if a later `before_commit` callback changes a session after its last flush."""
+        if not self._has_last_check and cast(Any, self.transaction)._hooks.before_commit:
+            self._has_last_check = True
+            self.transaction.before_commit(self._reject_late_changes)
+
+    def _reject_late_changes(self) -> None:
+        self._has_last_check = False
+        if cast(Any, self.transaction)._hooks.before_commit:  # a callback has registered more
+            self.check_after_callbacks()
+        elif any(guard.has_unflushed_changes for guard in self.sessions):
+            reason = (
+                "a before_commit callback or listener changed a session after its last flush: make "
+                "that change in the function, or in a before_commit listener of the same session"
+            )
+            doom(self.transaction, reason, None)
 
     def find_unflushed_update(self) -> str | None:
         """Return the name of a model whose row a session has yet to update or delete, or None.
@@ -451,6 +469,14 @@ def reject_interrupted(target: object, aborted: ref[Transaction] | None) -> None
             f"the {type(target).__name__} cannot be used: its transaction has aborted while this "
             f"task or thread continued. {REMEDIES}"
         )
+
+
+def reject_use_in_ended_block(target: object) -> NoReturn:
+    raise SessionOver(
+        f"the {type(target).__name__} cannot be used in the rest of its begin() or begin_nested() "
+        "block, whose transaction ended when a transactional function returned or raised. Fix: "
+        "move the block into the function, and let the function wait for its tasks and threads"
+    )
 
 
 def reject_twophase(target: object) -> None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import sys
 from collections.abc import Callable, Iterator, Mapping, MutableSequence
 from contextlib import contextmanager
 from functools import cache, partial
@@ -125,6 +126,14 @@ def list_model_binds(session: Session) -> list[Engine | Connection]:
     return list(binds.values())
 
 
+def get_ended_block(session: Session) -> SessionTransaction | None:
+    """Return the transaction of the surrounding `with session.begin()`, if that has ended."""
+    block = session._trans_context_manager
+    if block is None or block is session.get_transaction() or session.in_nested_transaction():
+        return None
+    return cast(SessionTransaction, block)
+
+
 def suspend_ended_block(session: Session) -> Callable[[], None]:
     """Let a session work in a `with session.begin()` block whose transaction has ended.
 
@@ -132,11 +141,31 @@ def suspend_ended_block(session: Session) -> Callable[[], None]:
         A function that makes the session reject such work again, since the block would not commit
         it.
     """
-    block = session._trans_context_manager
-    if block is None or block is session.get_transaction() or session.in_nested_transaction():
+    if (block := get_ended_block(session)) is None:
         return lambda: None
     session._trans_context_manager = None
     return partial(setattr, session, "_trans_context_manager", block)
+
+
+def has_ended_block(connection: Connection) -> bool:
+    """Return True in a `with connection.begin()` block whose transaction has ended."""
+    block = connection._trans_context_manager
+    return block is not None and not block._transaction_is_active()
+
+
+def explain_ended_block(session: Session, reject: Callable[[Session], None]) -> None:
+    """Let a function raise first if a session is used in a block whose transaction has ended."""
+    if (block := get_ended_block(session)) is None:
+        return
+    reference = ref(session)
+
+    def is_active() -> bool:
+        is_use = sys._getframe(1).f_code.co_name == "_trans_ctx_check"  # and not the block's exit
+        if is_use and (used := reference()) is not None:
+            reject(used)
+        return False
+
+    vars(block)["_transaction_is_active"] = is_active
 
 
 def prepare_transaction(transaction: SessionTransaction) -> None:

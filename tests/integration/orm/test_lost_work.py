@@ -1,0 +1,267 @@
+"""A call that returns has stored all work of its sessions. Otherwise it raises a clear error."""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext, suppress
+from contextvars import copy_context
+from functools import partial
+from operator import methodcaller
+
+import pytest
+from sqlalchemy import event, insert
+from sqlalchemy.exc import InvalidRequestError
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
+from sqlalchemy.util import await_only, greenlet_spawn
+
+from syncpoint import ConfigurationError, TransactionAborted, TransactionError
+from syncpoint.coordinator.transaction.context import current
+from syncpoint.participants.orm.sqlalchemy.enlisted_connection import ConnectionGuard
+from tests.integration.orm.notes_app import Note, count, on
+from tests.support.waiting import until, until_blocking
+
+pytestmark = on("psycopg", "asyncpg")
+each_mode = pytest.mark.parametrize("mode", ["strict", True, False])
+
+
+class Declined(Exception):
+    pass
+
+
+def enlist(app, session):
+    if app.is_async:
+        await_only(app.notes.enlist(session._proxy, flush_on_commit=True))
+    else:
+        app.notes.blocking.enlist(session, flush_on_commit=True)
+
+
+def create_session(app):
+    if not app.is_async:
+        return Session(app.engine)
+    proxy = AsyncSession(app.given)
+    proxy.sync_session._proxy = proxy
+    return proxy.sync_session
+
+
+async def test_write_that_waited_behind_a_savepoint_aborts_with_its_rollback(make, monkeypatch):
+    app = await make(auto_enlist="strict")
+    steps = []
+    after_execute = ConnectionGuard.after_execute
+    lock_statement = ConnectionGuard._lock_statement
+
+    def wait_for(step):
+        is_done = lambda: step in steps  # noqa: E731
+        await_only(until(is_done)) if app.is_async else until_blocking(is_done)
+
+    def hold_savepoint(guard, statement, rowcount):
+        if statement.startswith("SAVEPOINT"):
+            steps.append("savepoint")
+            wait_for("write")
+        after_execute(guard, statement, rowcount)
+
+    def note_write(guard):
+        if "savepoint" in steps:
+            steps.append("write")
+        lock_statement(guard)
+
+    def roll_back_savepoint():
+        with app.sessions.begin() as session, suppress(Declined), session.begin_nested():
+            session.connection()
+            wait_for("stored")
+            raise Declined
+
+    def store():
+        wait_for("savepoint")
+        app.add(1)
+        steps.append("stored")
+
+    def endpoint():
+        calls = roll_back_savepoint, store
+        if app.is_async:
+            await_only(asyncio.gather(*map(greenlet_spawn, calls)))
+            return
+        with ThreadPoolExecutor(2) as threads:
+            for future in [threads.submit(copy_context().run, call) for call in calls]:
+                future.result()
+
+    monkeypatch.setattr(ConnectionGuard, "after_execute", hold_savepoint)
+    monkeypatch.setattr(ConnectionGuard, "_lock_statement", note_write)
+    with pytest.raises(TransactionAborted, match="savepoint was rolled back after another task"):
+        await app.run(endpoint)
+    assert app.stored == []
+
+
+@each_mode
+@pytest.mark.parametrize("catches", [False, True])
+async def test_retry_without_the_changes_from_before_the_call_aborts(make, mode, catches):
+    app = await make(auto_enlist=mode)
+    failures = [TransactionAborted("try again", retryable=True)]
+
+    def pay(session):
+        with suppress(ConfigurationError if catches else ()):
+            if not mode:
+                enlist(app, session)
+            session.add(Note(id=2))
+        if failures:
+            raise failures.pop()
+        if not mode:
+            enlist(app, session)
+        session.add(Note(id=3))
+        session.commit()
+
+    def request():
+        with create_session(app) as session:
+            session.add(Note(id=1))
+            app.call(partial(pay, session), attempts=2)
+
+    expected = TransactionAborted if catches else ConfigurationError
+    with pytest.raises(expected, match="a retry would commit without them"):
+        await app.outside(request)
+    assert app.stored == []
+
+
+async def test_retry_without_the_writes_from_before_the_call_aborts(make):
+    app = await make(auto_enlist="strict")
+    failures = [TransactionAborted("try again", retryable=True)]
+
+    def pay(session):
+        session.add(Note(id=2))
+        if failures:
+            raise failures.pop()
+        session.commit()
+
+    def request():
+        with app.sessions() as session:
+            session.execute(insert(Note), {"id": 1})
+            app.call(partial(pay, session), attempts=2)
+
+    with pytest.raises(ConfigurationError, match="rolled the writes back"):
+        await app.outside(request)
+    assert app.stored == []
+
+
+@pytest.mark.parametrize(
+    ("error", "next_name"), [(Declined(), "pay"), (TransactionAborted("", retryable=True), "audit")]
+)
+async def test_call_that_is_no_retry_continues_without_discarded_changes(make, error, next_name):
+    app = await make(auto_enlist="strict")
+
+    def fail(session):
+        session.add(Note(id=2))
+        raise error
+
+    def record(session):
+        session.add(Note(id=3))
+        session.commit()
+
+    def request():
+        with app.sessions() as session:
+            session.add(Note(id=1))
+            with pytest.raises(type(error)):
+                app.call(partial(fail, session), name="pay")
+            app.call(partial(record, session), name=next_name)
+
+    await app.outside(request)
+    assert app.stored == [3]
+
+
+@each_mode
+@pytest.mark.parametrize("commits", [False, True])
+@pytest.mark.parametrize("depth", [1, 2])
+async def test_callback_that_changes_a_flushed_session_aborts(make, mode, commits, depth):
+    app = await make(auto_enlist=mode)
+
+    def register(session, remaining):
+        if remaining:
+            current().before_commit(partial(register, session, remaining - 1))
+        else:
+            session.add(Note(id=2))
+
+    def endpoint(session):
+        if not mode:
+            enlist(app, session)
+        session.add(Note(id=1))
+        if commits:
+            session.commit()
+        register(session, depth)
+
+    def request():
+        with create_session(app) as session:
+            app.call(partial(endpoint, session), attempts=1)
+
+    with pytest.raises(TransactionAborted, match="changed a session after its last flush"):
+        await app.outside(request)
+    assert app.stored == []
+
+
+async def test_listener_that_changes_another_flushed_session_aborts(make):
+    app = await make(auto_enlist=True)
+
+    def endpoint():
+        first, second = app.sessions(), app.sessions()
+        first.add(Note(id=1))
+        second.add(Note(id=2))
+        event.listen(second, "before_commit", lambda _: first.add(Note(id=3)))
+
+    with pytest.raises(TransactionAborted, match="changed a session after its last flush"):
+        await app.run(endpoint)
+    assert app.stored == []
+
+
+@pytest.mark.parametrize(
+    "use",
+    [count, methodcaller("begin_nested"), methodcaller("flush")],
+    ids=["query", "nested", "flush"],
+)
+async def test_callback_that_uses_a_flushed_session_names_the_cause(make, use):
+    app = await make(auto_enlist=True)
+
+    def callback(session):
+        session.add(Note(id=2))
+        use(session)
+
+    def endpoint():
+        session = app.sessions()
+        session.add(Note(id=1))
+        current().before_commit(partial(callback, session))
+
+    with pytest.raises(TransactionError, match="finish its work in the body"):
+        await app.run(endpoint)
+
+
+@pytest.mark.parametrize("rolls_back", [False, True])
+async def test_savepoint_that_another_rollback_destroyed_can_only_be_released(make, rolls_back):
+    app = await make(auto_enlist="strict")
+
+    def endpoint():
+        with app.sessions.begin() as first, app.sessions.begin() as second:
+            outer = first.begin_nested()
+            with suppress(Declined), second.begin_nested():
+                count(second)
+                count(first)  # only now is its savepoint sent
+                raise Declined
+            first.add(Note(id=1))
+            outer.rollback() if rolls_back else outer.commit()
+
+    with (
+        pytest.raises(TransactionAborted, match="has destroyed it") if rolls_back else nullcontext()
+    ):
+        await app.run(endpoint)
+    assert app.stored == ([] if rolls_back else [1])
+
+
+@pytest.mark.parametrize("kind", ["session", "connection"])
+async def test_use_after_a_call_in_the_callers_block_names_the_cause(make, kind):
+    app = await make(auto_enlist="strict")
+
+    def request():
+        with app.sessions() if kind == "session" else app.engine.connect() as target:
+            with target.begin():
+                app.call(lambda: target.execute(insert(Note), {"id": 1}) and None, attempts=1)
+                with pytest.raises(InvalidRequestError, match="move the block into the function"):
+                    count(target)
+            return count(target)
+
+    assert await app.outside(request) == 1

@@ -1,0 +1,401 @@
+"""A session's tenant is in effect before each of its statements, or the statement raises.
+
+A row's `body` defaults to the tenant, so each test compares the tenants with which rows are stored.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from contextvars import copy_context
+from functools import partial
+
+import pytest
+from sqlalchemy import event, text
+from sqlalchemy.orm import Session
+from sqlalchemy.util import await_only, greenlet_spawn
+
+from syncpoint import ConfigurationError, TransactionAborted, TransactionError
+from syncpoint.participants.orm.sqlalchemy.local_settings import SettingsSwitch
+from tests.integration.orm.notes_app import Note, count, on
+
+POSTGRES_DRIVERS = ["psycopg", "psycopg2", "psycopg_async", "asyncpg"]
+on_postgres = on("psycopg", "asyncpg", among=POSTGRES_DRIVERS)
+with_psycopg = on("psycopg", "psycopg_async", among=["psycopg", "psycopg_async"])
+SWITCH_TENANT = """
+CREATE OR REPLACE FUNCTION switch_tenant(name text) RETURNS text LANGUAGE sql
+    AS $$ SELECT set_config('app.tenant', name, true) $$"""
+
+
+class Declined(Exception):
+    pass
+
+
+@pytest.fixture
+async def app(make):
+    app = await make(auto_enlist="strict", pool_size=4)
+    app.query("ALTER TABLE note ALTER body SET DEFAULT current_setting('app.tenant', true)")
+    return app
+
+
+def read_tenants(app):
+    return [tenant or "" for (tenant,) in app.query("SELECT body FROM note ORDER BY id")]
+
+
+def select_tenant(session, tenant):
+    session.execute(text("SELECT set_config('app.tenant', :tenant, true)"), {"tenant": tenant})
+
+
+def write(session, key):
+    session.execute(text("INSERT INTO note (id) VALUES (:key)"), {"key": key})
+
+
+def resolve(app, result):
+    return await_only(result) if app.is_async else result
+
+
+async def serve(app, request, *tenants, **options):
+    """Run a request with a session for each tenant, which it has selected before any call."""
+
+    def run():
+        sessions = [Session(app.engine, **options) for _ in tenants]
+        try:
+            for session, tenant in zip(sessions, tenants, strict=True):
+                select_tenant(session, tenant)
+            request(*sessions)
+        finally:
+            for session in sessions:
+                session.close()
+
+    await app.outside(run)
+
+
+def failing_once(app, before_failure, afterwards):
+    """Return a function whose first attempt aborts retryably."""
+    failures = [TransactionAborted("try again", retryable=True)]
+
+    def endpoint():
+        if failures:
+            before_failure()
+            raise failures.pop()
+        afterwards()
+
+    return endpoint
+
+
+def join_without_statement(session):
+    session.add(Note(id=9))
+
+
+FIRST_ATTEMPTS = {
+    "no-statement": join_without_statement,
+    "statement": count,
+    "empty-commit": lambda session: session.commit(),
+    "rollback": lambda session: (join_without_statement(session), session.rollback()),
+    "close": lambda session: (join_without_statement(session), session.close()),
+}
+
+
+def retry_with_attempts(app, endpoint):
+    app.call(endpoint, attempts=2)
+
+
+def retry_in_own_loop(app, endpoint):
+    with pytest.raises(TransactionAborted):
+        app.call(endpoint, attempts=1)
+    app.call(endpoint, attempts=1)
+
+
+def retry_around_requires_new(app, endpoint):
+    app.call(lambda: app.call(endpoint, propagation="requires_new"), attempts=2)
+
+
+def retry_inside_requires_new(app, endpoint):
+    app.call(lambda: app.call(endpoint, propagation="requires_new", attempts=2), attempts=1)
+
+
+RETRIES = [
+    retry_with_attempts,
+    retry_in_own_loop,
+    retry_around_requires_new,
+    retry_inside_requires_new,
+]
+
+
+@on_postgres
+async def test_tenant_is_kept_in_each_kind_of_retry(app):
+    def request(retry, first_attempt, session):
+        def store():
+            session.commit()
+            app.call(lambda: write_in_new_session(app, 1), attempts=1)
+            session.rollback()
+            write(session, 2)
+            session.commit()
+
+        retry(app, failing_once(app, partial(first_attempt, session), store))
+
+    for retry in RETRIES:
+        for name, first_attempt in FIRST_ATTEMPTS.items():
+            app.query("DELETE FROM note")
+            await serve(app, partial(request, retry, first_attempt), "ash")
+            assert read_tenants(app) == ["ash", "ash"], (retry.__name__, name)
+
+
+def write_in_new_session(app, key):
+    with app.sessions.begin() as session:
+        write(session, key)
+
+
+@on_postgres
+async def test_tenant_outlasts_a_call_that_has_not_ended_the_sessions_transaction(app):
+    def request(session):
+        app.call(lambda: count(session), attempts=1)
+        app.call(lambda: join_without_statement(session), attempts=1)
+        session.rollback()
+        select_tenant(session, "birch")
+        app.call(lambda: count(session), attempts=1)
+        app.call(lambda: count(session), attempts=1)
+        write(session, 1)
+        session.commit()
+        write(session, 2)
+        session.commit()
+
+    await serve(app, request, "ash")
+    assert read_tenants(app) == ["birch", ""]
+
+
+@on_postgres
+async def test_tenant_outlasts_a_commit_under_requires_new_until_its_caller_commits(app):
+    def request(session):
+        keys = iter([1, 2])
+
+        def store():
+            write(session, next(keys))
+            session.commit()
+
+        store_alone = partial(app.call, store, propagation="requires_new")
+        app.call(failing_once(app, store_alone, store_alone), attempts=2)
+        write(session, 3)
+        session.commit()
+
+    await serve(app, request, "ash")
+    assert read_tenants(app) == ["ash", "ash", ""]
+
+
+@on_postgres
+async def test_tenant_lasts_for_each_call_in_the_callers_block(app):
+    def request():
+        with app.sessions() as session:
+            with session.begin():
+                select_tenant(session, "ash")
+                app.call(partial(write, session, 1), attempts=1)
+                app.call(
+                    failing_once(app, session.connection, partial(write, session, 2)), attempts=2
+                )
+                with pytest.raises(TransactionAborted):
+                    app.call(failing_once(app, session.connection, None), attempts=1)
+                with pytest.raises(TransactionError, match="move the block into the function"):
+                    session.add(Note(id=3))
+            with session.begin():
+                write(session, 4)
+
+    await app.outside(request)
+    assert read_tenants(app) == ["ash", "ash", ""]
+
+
+@on_postgres
+async def test_tenant_ends_with_a_call_that_has_committed_the_session(app):
+    def request(session):
+        app.call(session.commit, attempts=1)
+        with session.begin():
+            write(session, 1)
+
+    await serve(app, request, "ash")
+    assert read_tenants(app) == [""]
+
+
+@on_postgres
+async def test_lost_tenant_rejects_every_statement_until_a_rollback(app):
+    def fail(session):
+        join_without_statement(session)
+        raise TransactionAborted("try again", retryable=True)
+
+    def request(session):
+        session.execute(text("SELECT pg_advisory_xact_lock(1)"))  # it can no longer join
+        with pytest.raises(TransactionAborted):
+            app.call(lambda: fail(session), attempts=1)
+        for _ in range(2):
+            with pytest.raises(ConfigurationError, match="settings could not be read"):
+                app.call(lambda: write(session, 1), attempts=1)
+            with pytest.raises(ConfigurationError, match="settings could not be read"):
+                write(session, 1)
+        session.rollback()
+        write(session, 2)
+        session.commit()
+
+    await serve(app, request, "ash")
+    assert app.stored == [2]
+
+
+@on_postgres
+@pytest.mark.parametrize("is_selected_in_call", [False, True])
+async def test_sessions_of_two_tenants_alternate(app, is_selected_in_call):
+    def endpoint(first, second):
+        if is_selected_in_call:
+            first.execute(text("SET LOCAL app.tenant = 'cedar'"))
+            select_tenant(second, "elm")
+        for key, session in enumerate([first, second, first, second]):
+            write(session, key)
+        first.commit()
+        second.commit()
+
+    await serve(app, lambda *both: app.call(partial(endpoint, *both)), "ash", "birch")
+    assert read_tenants(app) == (["cedar", "elm"] if is_selected_in_call else ["ash", "birch"]) * 2
+
+
+@on_postgres
+async def test_tenants_of_listeners_stay_apart_in_concurrent_sessions(app):
+    def store(tenant, keys):
+        with app.sessions.begin() as session:
+            event.listen(session, "after_begin", lambda _, __, each: select_tenant(each, tenant))
+            for key in keys:
+                write(session, key)
+
+    def endpoint():
+        calls = partial(store, "ash", range(10)), partial(store, "birch", range(10, 20))
+        if app.is_async:
+            await_only(asyncio.gather(*map(greenlet_spawn, calls)))
+            return
+        with ThreadPoolExecutor(2) as threads:
+            for future in [threads.submit(copy_context().run, call) for call in calls]:
+                future.result()
+
+    await app.run(endpoint)
+    assert read_tenants(app) == ["ash"] * 10 + ["birch"] * 10
+
+
+@on_postgres
+async def test_tenant_that_a_function_has_changed_is_restored_after_another_session(app):
+    app.query(SWITCH_TENANT)
+
+    def endpoint(first, second):
+        first.execute(text("SELECT switch_tenant('cedar')"))
+        write(second, 1)
+        write(first, 2)
+        first.commit()
+        second.commit()
+
+    await serve(app, lambda *both: app.call(partial(endpoint, *both)), "ash", "birch")
+    assert read_tenants(app) == ["birch", "cedar"]
+
+
+@contextmanager
+def savepoint_of_other_session(app):
+    with app.sessions() as other, suppress(Declined), other.begin_nested():
+        count(other)
+        yield
+        raise Declined
+
+
+@contextmanager
+def savepoint_in_sql(app):
+    with app.sessions() as other:
+        other.execute(text("SAVEPOINT own"))
+        yield
+        other.execute(text("ROLLBACK TO own"))
+
+
+@contextmanager
+def savepoint_on_raw_cursor(app):
+    with closing(app.engine.raw_connection()) as raw:
+        raw.cursor().execute("SAVEPOINT own")
+        yield
+        raw.cursor().execute("ROLLBACK TO own")
+
+
+@contextmanager
+def savepoint_of_connection(app):
+    connection = resolve(app, (app.notes if app.is_async else app.notes.blocking).connection())
+    block = connection.transaction(force_rollback=True)
+    resolve(app, block.__aenter__() if app.is_async else block.__enter__())
+    yield
+    resolve(app, (block.__aexit__ if app.is_async else block.__exit__)(None, None, None))
+
+
+@with_psycopg
+@pytest.mark.parametrize(
+    "savepoint",
+    [
+        savepoint_of_other_session,
+        savepoint_in_sql,
+        savepoint_on_raw_cursor,
+        savepoint_of_connection,
+    ],
+)
+async def test_tenant_survives_a_savepoint_around_the_sessions_first_statement(app, savepoint):
+    def endpoint(session):
+        with savepoint(app):
+            count(session)
+        write(session, 1)
+        session.commit()
+
+    await serve(app, lambda session: app.call(partial(endpoint, session)), "ash")
+    assert read_tenants(app) == ["ash"]
+
+
+@on_postgres
+async def test_tenant_of_the_call_follows_only_the_sessions_own_savepoints(app):
+    def endpoint(session):
+        with savepoint_of_other_session(app):
+            select_tenant(session, "birch")
+        write(session, 1)
+        with suppress(Declined), session.begin_nested():
+            select_tenant(session, "cedar")
+            with app.sessions() as other:
+                select_tenant(other, "elm")
+            raise Declined
+        write(session, 2)
+        session.commit()
+
+    await serve(app, lambda session: app.call(partial(endpoint, session)), "ash")
+    assert read_tenants(app) == ["birch", "birch"]
+
+
+@with_psycopg
+async def test_rollback_between_the_check_and_a_write_aborts(app, monkeypatch):
+    activate = SettingsSwitch.activate
+
+    def endpoint(session):
+        block = savepoint_of_connection(app)
+        block.__enter__()
+        count(session)
+
+        def roll_back_afterwards(switch, guard):
+            activate(switch, guard)
+            monkeypatch.undo()
+            block.__exit__(None, None, None)
+
+        monkeypatch.setattr(SettingsSwitch, "activate", roll_back_afterwards)
+        write(session, 1)
+        session.commit()
+
+    with pytest.raises(TransactionAborted, match="undid the session's settings"):
+        await serve(app, lambda session: app.call(partial(endpoint, session)), "ash")
+    assert app.stored == []
+
+
+@on_postgres
+async def test_one_sessions_tenant_costs_no_statement_after_the_first(app, monkeypatch):
+    def endpoint(session):
+        count(session)
+        monkeypatch.delattr(SettingsSwitch, "_read")
+        select_tenant(session, "birch")
+        with session.begin_nested():
+            write(session, 1)
+        session.commit()
+        write(session, 2)
+        session.commit()
+
+    await serve(app, lambda session: app.call(partial(endpoint, session)), "ash")
+    assert read_tenants(app) == ["birch", "birch"]
