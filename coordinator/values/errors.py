@@ -13,6 +13,17 @@ class CodecError(ValueError):
         super().__init__(reason if path == "$" else f"{reason} - at `{path}`")
 
 
+class UnloadedAttribute(CodecError):
+    """A value's JSON would lack an attribute that SQLAlchemy has expired or deferred."""
+
+    def __init__(self, cls: type, name: str) -> None:
+        super().__init__(
+            f"{cls.__name__}.{name} is not loaded, because a commit or flush has expired it or a "
+            "query has left it out: call session.refresh() on the object first, with "
+            f"attribute_names=[{name!r}] for a deferred column or a relationship"
+        )
+
+
 class UnknownToThisCode(CodecError):
     """A stored value has a field or class that this version of the user's code does not define."""
 

@@ -18,6 +18,7 @@ from ..sanitize import get_error_message
 from . import records, scalars
 from .errors import UnknownToThisCode
 from .hints import UnionMember, describe, field_annotations, is_typed_dict, reachable_classes
+from .unloaded import encode_loaded
 
 RECORDABLE_TYPES_HINT = (
     "plain values, dataclasses, msgspec structs and pydantic models can be recorded"
@@ -39,7 +40,12 @@ def write_model(value: Any) -> Any:
     """Serialize a pydantic model with its secrets masked; an `enc_hook` for msgspec."""
     if not records.is_model(type(value)):
         raise TypeError(f"it holds a {type(value).__name__}: {RECORDABLE_TYPES_HINT}")
-    return msgspec.Raw(value.model_dump_json(by_alias=True, round_trip=True).encode())
+    return msgspec.Raw(encode_loaded(value, _dump_model).encode())
+
+
+def _dump_model(model: Any) -> str:
+    text: str = model.model_dump_json(by_alias=True, round_trip=True)
+    return text
 
 
 def pydantic_adapter(annotation: Any) -> Any:

@@ -17,8 +17,10 @@ import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.values import plain
+from syncpoint.coordinator.values.errors import UnloadedAttribute
 from syncpoint.coordinator.values.hints import UnionMember, describe, field_annotations
 from syncpoint.coordinator.values.records import is_pydantic
+from syncpoint.coordinator.values.unloaded import encode_loaded
 
 _NON_FINITE = {"nan": "NaN", "inf": "Infinity", "-inf": "-Infinity"}
 _STRING_FOR_FLOAT = re.compile(r"Expected `[^`]*float[^`]*`, got `str`")
@@ -43,6 +45,8 @@ def encode_json(json: object, value: object) -> bytes | RejectedValue:
         return RejectedValue("a record has both value and json: give only one of them")
     try:
         return msgspec.json.encode(_to_builtins(json))
+    except UnloadedAttribute as error:
+        return RejectedValue(f"json cannot be encoded: {error}", error)
     except Exception as error:  # a model's serializer may raise anything
         reason = str(error) if isinstance(error, _UnsupportedType) else type(error).__name__
         return RejectedValue(
@@ -61,6 +65,10 @@ def _to_builtins(value: object) -> object:
         return {key: _to_builtins(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
         return [_to_builtins(item) for item in value]
+    return encode_loaded(value, _convert_object)
+
+
+def _convert_object(value: object) -> object:
     if is_pydantic(type(value)):  # msgspec would ignore the aliases of a Pydantic dataclass
         return _to_builtins(_dump_model(value))
     return _to_builtins(msgspec.to_builtins(value, enc_hook=_convert_unsupported))

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import json
 
 import pydantic
 import pytest
+import sqlmodel
+from sqlalchemy import orm
 
+from syncpoint import TransactionError
 from syncpoint.kafka import Relay
 from syncpoint.participants.kafka.consumer.dead_letters import DeadLetterOutcome
+from syncpoint.postgres import PostgreSQL
 from tests.support.participants.kafka.consuming import ConsumingService
 from tests.support.waiting import PATIENCE, until
 
@@ -76,3 +81,42 @@ async def test_invalid_value_in_a_batch_becomes_a_dead_letter(orders, service, c
         consumer = service.create_consumer(value_type=value_type)
         assert await consumer._dead_letters.retry(letter, consumer._handlers, handle) is outcome
     assert values == [Order(quantity=1), {"password": "swordfish" * 20}]
+
+
+class Table(sqlmodel.SQLModel, registry=orm.registry()):
+    pass
+
+
+class Handled(Table, table=True):
+    id: int | None = sqlmodel.Field(default=None, primary_key=True)
+    number: int
+
+
+@pytest.mark.parametrize("is_batch", [False, True])
+async def test_row_that_commit_has_expired_is_rejected_with_its_transaction(orders, is_batch):
+    engine = sqlmodel.create_engine(orders.url.replace("postgresql:", "postgresql+psycopg:"))
+    service = ConsumingService(orders, PostgreSQL("shop", engine, auto_enlist="strict"))
+    events = service.events
+
+    @service.coordinator.transactional(timeout=PATIENCE)
+    def create(number, refreshes):
+        with sqlmodel.Session(engine) as session:
+            session.add(row := Handled(id=number, number=number))
+            session.commit()
+            if refreshes:
+                session.refresh(row)
+            if is_batch:
+                batch = events.blocking.create_batch()
+                batch.append(json=row)
+                events.blocking.send_batch(batch, orders.topic, partition=0)
+            else:
+                events.blocking.send(orders.topic, json=row)
+
+    async with service:
+        with pytest.raises(TransactionError, match=r"Handled\.id is not loaded.*refresh\(\)"):
+            await asyncio.to_thread(create, 1, refreshes=False)
+        await asyncio.to_thread(create, 2, refreshes=True)
+    engine.dispose()
+    assert orders.read_handled() == [2]
+    [(value,)] = orders.query("SELECT value FROM syncpoint_outbox")
+    assert json.loads(value) == {"id": 2, "number": 2}

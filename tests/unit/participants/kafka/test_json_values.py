@@ -101,6 +101,30 @@ def test_nan_round_trips_as_a_string():
     assert math.isnan(create_deserializer(float | None)(encode_json(math.nan, None)))
 
 
+class GiftLine(Line):
+    note: str
+
+
+def test_subclass_keeps_its_fields_only_with_serialize_as_any():
+    class Order(pydantic.BaseModel):
+        plain: Line
+        complete: pydantic.SerializeAsAny[Line]
+
+    gift = GiftLine(unitPrice=1, note="for Ada")
+    sent = json.loads(encode_json(Order(plain=gift, complete=gift), None))
+    assert "note" not in sent["plain"]
+    assert sent["complete"]["note"] == "for Ada"
+
+
+def test_long_decimal_keeps_its_digits_as_a_string_or_without_pydantic():
+    price = Decimal("12345678901234567890.123456789")
+    as_number = f'{{"unitPrice": {price}}}'.encode()
+    assert create_deserializer(Line)(as_number).unit_price != price
+    assert create_deserializer(Line)(encode_json({"unitPrice": price}, None)).unit_price == price
+    plain_line = dataclasses.make_dataclass("PlainLine", [("unitPrice", Decimal)])
+    assert create_deserializer(plain_line)(as_number).unitPrice == price
+
+
 @pytest.mark.parametrize("cls", [Cart, Parcel, Shipment])
 def test_error_names_the_field_without_its_input(cls):
     data = encode_json(FIELDS | {"lines": [{"unitPrice": "ada-lovelace"}]}, None)

@@ -1,0 +1,102 @@
+"""Reject a value whose JSON would lack the unloaded attributes of a SQLAlchemy object.
+
+A commit expires attributes, and a query can defer them. Both remove them from the object's
+`__dict__`, which is all that pydantic's serializer reads: it omits them, without a lazy load or an
+error. SQLAlchemy is optional, so it is used only if the application has imported it.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import deque
+from collections.abc import Callable, Mapping
+from datetime import date, datetime
+from decimal import Decimal
+from typing import Any, TypeVar
+from uuid import UUID
+
+from . import records
+from .errors import UnloadedAttribute
+
+_Encoded = TypeVar("_Encoded")
+_Unloaded = dict[tuple[type, str], list[object]]
+"""The objects that lack an attribute, by their class and its name."""
+
+_SCALARS = frozenset({str, int, float, bool, bytes, type(None), date, datetime, Decimal, UUID})
+_COLLECTIONS = (list, tuple, set, frozenset, deque)
+
+
+def encode_loaded(value: object, encode: Callable[[Any], _Encoded]) -> _Encoded:
+    """Return `encode(value)`, or raise `UnloadedAttribute` if that needs an unloaded attribute."""
+    may_have_rows = type(value) not in _SCALARS and "sqlalchemy.orm" in sys.modules
+    if not may_have_rows or not (before := _find_unloaded(value)):
+        return encode(value)
+    try:
+        encoded = encode(value)
+    except Exception as error:
+        is_failed_load = type(error).__module__.startswith("sqlalchemy.")
+        if is_failed_load and (unloaded := _find_unloaded(value)):
+            raise UnloadedAttribute(*next(iter(unloaded))) from error
+        raise
+    unloaded = _find_unloaded(value)
+    if _count_objects(unloaded) != _count_objects(before):
+        encoded = encode(value)  # the lazy load may have followed the omission
+    for (cls, name), instances in unloaded.items():
+        if _is_needed(name, instances, lambda: encode(value) == encoded):
+            raise UnloadedAttribute(cls, name)
+    return encoded
+
+
+def _find_unloaded(value: object) -> _Unloaded:
+    """Return the unloaded fields of the saved objects in a value, without loading any."""
+    unloaded: _Unloaded = {}
+    seen: set[int] = set()
+    parts: list[Any] = [value]
+    for part in parts:  # grows while it is read
+        cls = type(part)
+        if cls in _SCALARS or id(part) in seen:
+            continue
+        seen.add(id(part))
+        if isinstance(part, _COLLECTIONS):
+            parts += part
+        elif cls is not dict and (names := records.field_names(cls)) is not None:
+            attributes = getattr(part, "__dict__", {})
+            for name in names:
+                if name in attributes:
+                    parts.append(attributes[name])
+                elif (state := _get_state(part)) is None:
+                    parts.append(getattr(part, name, None))  # a slot, or a field without a value
+                elif state.has_identity and name in state.mapper.attrs:
+                    unloaded.setdefault((cls, name), []).append(part)
+            parts.append(getattr(part, "__pydantic_extra__", None))
+        elif isinstance(part, Mapping):
+            parts += part.values()
+    return unloaded
+
+
+def _get_state(instance: object) -> Any:
+    """Return the `InstanceState` of a mapped object, or None for any other."""
+    if not hasattr(instance, "__dict__"):
+        return None
+    return sys.modules["sqlalchemy"].inspect(instance, raiseerr=False)
+
+
+def _count_objects(unloaded: _Unloaded) -> dict[tuple[type, str], int]:
+    return {attribute: len(instances) for attribute, instances in unloaded.items()}
+
+
+def _is_needed(name: str, instances: list[object], encodes_as_before: Callable[[], bool]) -> bool:
+    """Return whether a placeholder for an attribute changes the encoding, or makes it fail.
+
+    Only the serializer knows whether it reads a field. It may be excluded, missing from the base
+    class with which the object is annotated, or ignored by a custom serializer.
+    """
+    for instance in instances:
+        vars(instance)[name] = object()
+    try:
+        return not encodes_as_before()
+    except Exception:
+        return True
+    finally:
+        for instance in instances:
+            vars(instance).pop(name, None)
