@@ -25,18 +25,21 @@ _FINALIZED_FEATURES_TAG = 2
 class FeaturesResponse(NamedTuple):
     error_code: int
     levels: Mapping[str, int]
+    api_keys: set[int]
 
 
 def _decode_features(response: bytes) -> FeaturesResponse:
-    """Decode a cluster's finalized feature levels (KIP-584).
+    """Decode a cluster's finalized feature levels (KIP-584), and the broker's APIs.
 
-    They are a tagged field of the ApiVersions v3 response, whose header has no tagged fields.
+    The levels are a tagged field of the ApiVersions v3 response, whose header has no tagged fields.
     """
     stream = BytesIO(response)
     stream.seek(INT32.size)  # correlation id
     (code,) = INT16.unpack(stream.read(INT16.size))
+    api_keys: set[int] = set()
     for _ in range(read_varint(stream) - 1):
-        stream.seek(3 * INT16.size, 1)  # API key, min version, max version
+        api_keys.update(INT16.unpack(stream.read(INT16.size)))
+        stream.seek(2 * INT16.size, 1)  # min version, max version
         skip_tags(stream)
     stream.seek(INT32.size, 1)  # throttle_time_ms
     levels: dict[str, int] = {}
@@ -50,7 +53,7 @@ def _decode_features(response: bytes) -> FeaturesResponse:
                 (levels[name],) = INT16.unpack(content.read(INT16.size))
                 content.seek(INT16.size, 1)
                 skip_tags(content)
-    return FeaturesResponse(code, levels)
+    return FeaturesResponse(code, levels, api_keys)
 
 
 _api_versions = define_message(
@@ -114,6 +117,7 @@ class KafkaErrorCode(IntEnum):
     KAFKA_STORAGE_ERROR = 56
     SASL_AUTHENTICATION_FAILED = 58
     UNKNOWN_PRODUCER_ID = 59
+    GROUP_ID_NOT_FOUND = 69
     FETCH_SESSION_ID_NOT_FOUND = 70
     INVALID_FETCH_SESSION_EPOCH = 71
     LISTENER_NOT_FOUND = 72
@@ -259,7 +263,7 @@ def end_transaction_v5(
 
 
 def features() -> KafkaRequest:
-    """Build ApiVersions, to read the cluster's feature levels."""
+    """Build ApiVersions, to read the cluster's feature levels and the broker's APIs."""
     return KafkaRequest("ApiVersions", FEATURES, "syncpoint", "0")
 
 
@@ -303,6 +307,11 @@ def fetch_offsets(group: str, partitions: _Partitions, *, stable: bool = False) 
 def describe_group(group: str) -> KafkaRequest:
     """Build DescribeGroups for the group's coordinator. An unknown group has no members."""
     return KafkaRequest("DescribeGroups", schemas.DESCRIBE_GROUPS, [group], False)
+
+
+def describe_consumer_group(group: str) -> KafkaRequest:
+    """Build ConsumerGroupDescribe for the group's coordinator, which finds only KIP-848 groups."""
+    return KafkaRequest("ConsumerGroupDescribe", schemas.CONSUMER_GROUP_DESCRIBE, [group], False)
 
 
 EARLIEST = -2

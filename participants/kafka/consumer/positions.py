@@ -77,6 +77,9 @@ class PositionStore(Protocol):
     def configure_client(self, options: dict[str, Any]) -> None:
         """Adjust the options for `AIOKafkaConsumer`."""
 
+    async def check_group(self) -> None:
+        """Raise `ClientFailed` if Kafka would let this member share the group, but it must not."""
+
     async def claim(self, assignment: PartitionAssignment) -> Position:
         """Take over a partition, and return its committed position. Raises `PositionLost`.
 
@@ -117,6 +120,9 @@ class KafkaPositions:
 
     def configure_client(self, options: dict[str, Any]) -> None:
         """Leave the options as they are."""
+
+    async def check_group(self) -> None:
+        """Do nothing, since all clients use the same offsets."""
 
     async def claim(self, assignment: PartitionAssignment) -> Position:
         """Wait for a stable offset, and commit it again if it has to change."""
