@@ -122,7 +122,8 @@ class ClaimConflict(msgspec.Struct, frozen=True, gc=False):
 class NotRecorded(msgspec.Struct, frozen=True, gc=False):
     """The commit was certainly not recorded.
 
-    Either the log was full, or the branch that was to record the decision did not commit.
+    The log was full, the decision exceeded its limits, or the branch that was to record the
+    decision did not commit.
     """
 
     reason: str = ""

@@ -73,6 +73,7 @@ from ..log.base import (
     Log,
     Proposal,
     ProposalResult,
+    ProposalUnstorable,
     Recorded,
 )
 from ..members.cluster import ClusterView
@@ -570,7 +571,12 @@ class TransactionDriver:
         return Vote(VoteKind.ABORTED, reason=reason, retryable=True)
 
     async def _decide(self, action: Decide) -> Event:
-        result = self.known_decision or await self._propose_with_retry(action)
+        try:
+            result = self.known_decision or await self._propose_with_retry(action)
+        except ProposalUnstorable as error:  # all attempts had the same proposal, so none was sent
+            if action.decision == ABORT:
+                raise
+            return NotRecorded(str(error), retryable=False)
         if self.route_branches is not None and isinstance(result, Recorded):
             named = result.record.decision.named
             await self._retry(LOG_TARGET, partial(self.route_branches, named))
@@ -613,6 +619,8 @@ class TransactionDriver:
             carrier = self.context.logging_resources[branch.participant]
             write = self._colocated_log.build_write(proposal)
             response = await carrier.commit_carrying(branch, write)
+        except ProposalUnstorable as error:
+            return NotRecorded(str(error), retryable=False)
         except Exception as error:
             response = error
         finally:
@@ -810,6 +818,8 @@ class TransactionDriver:
         try:
             write = self._colocated_log.build_write(self._build_proposal(action))
             send: SendRequest | None = find_sender(branch, write)
+        except ProposalUnstorable:  # the regular path aborts
+            return None
         except Exception as error:
             self.event_logger.fast_path_failed(branch, error)
             return None
@@ -875,8 +885,10 @@ class TransactionDriver:
         self._finish_task(await self._explain_rejected_commit(action, vote))
 
     def _on_proposal_failed(self, action: Decide, failure: Exception) -> None:
-        if isinstance(failure, LogFull) and failure.nothing_written and action.decision != ABORT:
-            self.post(NotRecorded(str(failure)))  # certain only because this was the first attempt
+        is_full = isinstance(failure, LogFull) and failure.nothing_written
+        if (is_full or isinstance(failure, ProposalUnstorable)) and action.decision != ABORT:
+            # Certain only because this was the first attempt.
+            self.post(NotRecorded(str(failure), retryable=is_full))
         else:
             self._spawn(self._propose_again(action, failure))
 

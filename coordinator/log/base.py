@@ -33,7 +33,7 @@ from typing import Any, Protocol, TypeVar, runtime_checkable
 
 import msgspec
 
-from ..errors import LogUnavailable
+from ..errors import LogUnavailable, ProtocolError
 from ..model import (
     BranchId,
     BranchOutcomeKind,
@@ -262,6 +262,13 @@ class UndecodableRecord(msgspec.Struct, frozen=True):
     reason: str
 
 
+class ProposalUnstorable(ProtocolError):
+    """The log cannot store a proposal, usually because of its size, and has sent none of it."""
+
+    def __init__(self, reason: object) -> None:
+        super().__init__(f"the log cannot record this decision: {reason}")
+
+
 class RecordUnreadable(LogUnavailable):
     """The record of one transaction cannot be decoded; the rest of the log is available.
 
@@ -363,6 +370,9 @@ class DecisionLog(Protocol):
 
         An existing record is returned even if it is below the horizon or a claim is held. Otherwise
         the horizon, the claims, the saga ids and the locks are checked in that order.
+
+        Raises:
+            ProposalUnstorable: The proposal exceeds a limit of this log, or cannot be encoded.
         """
 
     def record_answer(

@@ -36,6 +36,7 @@ from .base import (
     OperatorDecision,
     Proposal,
     ProposalResult,
+    ProposalUnstorable,
     ReadResult,
     Recorded,
     RecordPage,
@@ -87,7 +88,10 @@ class LogState:
                 return ClaimHeld(claim, held.holder)
         starts = proposal.sagas if commits else ()
         for start in starts:
-            check_start(start)
+            try:
+                check_start(start)
+            except ProtocolError as error:
+                raise ProposalUnstorable(error) from error
             run = self.sagas.holder(start)
             if run is not None:
                 return ClaimHeld(start.claim, TransactionId(run))

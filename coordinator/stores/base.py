@@ -80,6 +80,11 @@ class StoreLimits(msgspec.Struct, frozen=True):
             return len(access.keys) + len(access.locked_ranges)
         return max(len(txn.compares), len(txn.then), len(txn.otherwise))
 
+    @property
+    def max_nested(self) -> int:
+        """The size of the largest transaction that fits into a request along with its guards."""
+        return self.operations - _RESERVED_OPERATIONS
+
     def fits(self, size: int) -> bool:
         """Return whether a transaction of this size fits into a request along with its guards."""
         return size <= self.operations - _RESERVED_OPERATIONS

@@ -36,6 +36,7 @@ from ..base import (
     LockNotHeld,
     Proposal,
     ProposalResult,
+    ProposalUnstorable,
     Recorded,
     RecordUnreadable,
 )
@@ -107,7 +108,7 @@ class PendingProposal:
     """A queued proposal and the future of its caller, who waits until `deadline` at most."""
 
     def __init__(self, proposal: Proposal, store: LogStore, deadline: float) -> None:
-        """Encode the proposal. Raises `ProtocolError` if it cannot be stored."""
+        """Encode the proposal. Raises `ProposalUnstorable` if it cannot be stored."""
         try:
             encoded = encode_proposal(proposal, store.identity.id)
             self.value = record_value(encoded.answer, encoded.decision)
@@ -117,8 +118,8 @@ class PendingProposal:
                 else b""
             )
             step = build_proposal_step(encoded, store.layout) if encoded.involves_keys else None
-        except ValueError as error:
-            raise ProtocolError(f"the log cannot record this decision: {error}") from error
+        except (ValueError, ProtocolError) as error:
+            raise ProposalUnstorable(error) from error
         self.step: KVOperation
         self.keys: Collection[bytes] = ()
         """The keys that it writes besides its record, such as claims and saga ids."""
@@ -146,15 +147,25 @@ class PendingProposal:
         """Later proposals for the same id that arrived before this one was sent."""
         limits = store.limits
         # Keys in `due/` do not count, so that every proposal of an earlier release still fits.
-        is_too_wide = self.operations - len(encoded.sagas) > limits.operations // 2
+        width = self.operations - len(encoded.sagas)
         # Keys that are only compared take operations too.
         self.operations = max(self.operations, limits.count_operations(self.step))
-        if self.bytes > limits.value_bytes or is_too_wide or not limits.fits(self.operations):
-            raise ProtocolError(
-                f"the log cannot record this decision: with {len(encoded.claims)} claims and "
-                f"{len(encoded.sagas)} sagas it has {self.bytes} bytes, more than fits in one "
-                "request: attach less"
-            )
+        if width > limits.operations // 2:
+            raise _too_large_error(encoded, width, limits.operations // 2, "operations")
+        if not limits.fits(self.operations):
+            raise _too_large_error(encoded, self.operations, limits.max_nested, "operations")
+        if self.bytes > limits.value_bytes:
+            raise _too_large_error(encoded, self.bytes, limits.value_bytes, "bytes")
+
+
+def _too_large_error(
+    encoded: EncodedProposal, size: int, limit: int, unit: str
+) -> ProposalUnstorable:
+    return ProposalUnstorable(
+        f"it needs {size} {unit}, and this log's limit for one commit is {limit} (sagas: "
+        f"{len(encoded.sagas)}, keys: {len(encoded.claims)}, locks: {len(encoded.locks)}). Split "
+        "the work into several transactions, or start one saga that starts the others"
+    )
 
 
 class PendingWrite:

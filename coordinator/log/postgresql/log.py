@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 
 from ...config import Settings
-from ...errors import ConfigurationError, LogUnavailable
+from ...errors import ConfigurationError, LogUnavailable, ProtocolError
 from ...model import DecisionWrite, LogLocation, TransactionId
 from ...participant import LogCheck
 from ...runtime.scheduling import stop_tasks
@@ -27,7 +27,7 @@ from ...stores.postgresql.session import Rows, StoreSession
 from ...stores.postgresql.sql import INCARNATION, SNAPSHOT_AGE
 from ...stores.postgresql.url import PostgresURL
 from .. import base
-from ..base import LogFreeze, LogIdentity, Proposal, ProposalResult
+from ..base import LogFreeze, LogIdentity, Proposal, ProposalResult, ProposalUnstorable
 from ..codec import pack_transaction
 from ..journal import RunSearch, SagaRun, ScannedStart
 from ..kv.bootstrap import record_verified_restore, seal_store, unseal_store
@@ -209,7 +209,10 @@ class PostgreSQLLog(KeyValueLog):
         store = self._require_open()
         client = self._client
         assert isinstance(client, PostgresStore)
-        return ColocatedWrite(store, client, encode_proposal(proposal, store.identity.id))
+        try:
+            return ColocatedWrite(store, client, encode_proposal(proposal, store.identity.id))
+        except (ValueError, ProtocolError) as error:
+            raise ProposalUnstorable(error) from error
 
     async def explain_rejection(self, proposal: Proposal) -> ProposalResult | None:
         store = self._require_open()

@@ -49,6 +49,7 @@ from ..base import (
     OperatorDecision,
     Proposal,
     ProposalResult,
+    ProposalUnstorable,
     ReadResult,
     Recorded,
     RecordPage,
@@ -202,8 +203,8 @@ class SQLiteLog:
         try:
             batcher, identity = self._require_open()
             encoded = encode_proposal(proposal, identity.id)
-        except ValueError as error:
-            return failed_future(ProtocolError(f"the log cannot record this decision: {error}"))
+        except (ValueError, ProtocolError) as error:
+            return failed_future(ProposalUnstorable(error))
         except LogUnavailable as error:
             return failed_future(error)
         if predates_lowering(proposal.transaction, identity.former_horizon_ms):
