@@ -115,6 +115,8 @@ class GlobalTransaction:
     _untracked_runner: object = False
     """The result of `_get_runner` in the body, unless `tasks` must know of its writes too."""
 
+    _replaced_starts = 0
+
     def __init__(
         self,
         engine: TransactionEngine,
@@ -340,6 +342,11 @@ class GlobalTransaction:
     def _replace_start(self, start: SagaStart) -> None:
         self._start_saga(start)
         self._sagas[start.saga] = start
+        self._replaced_starts += 1
+
+    def _count_starts(self) -> int:
+        """Return a number that grows with each saga that the commit will start, and each event."""
+        return len(self._sagas) + self._replaced_starts
 
     def _depend_on_lock(self, lock: LockHandle, compared_by: str = "") -> None:
         """Make the commit depend on a held lock, whose token `compared_by` checks, if given."""

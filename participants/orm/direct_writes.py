@@ -16,6 +16,7 @@ from syncpoint.coordinator.runtime.asyncio_compat import running_loop
 from syncpoint.coordinator.transaction.context import get_current
 
 from .interface import SQLDatabase
+from .savepoint_warnings import SavepointSagas
 
 if TYPE_CHECKING:
     from syncpoint.coordinator.transaction.transaction import GlobalTransaction
@@ -75,9 +76,11 @@ class SavepointRecords:
         owner: Any = transaction or get_current()
         self._senders = owner._hooks.outbox_senders.setdefault(participant, []) if owner else []
         self._start = len(self._senders)
+        self._sagas = SavepointSagas(owner)
 
     def discard(self) -> None:
-        """Record the savepoint's rollback, and warn if it includes another task's rows."""
+        """Record the savepoint's rollback, and warn of a saga or of another task's rows in it."""
+        self._sagas.note_rollback()
         runner = get_runner()
         while len(self._senders) > self._start:
             sender, warn = self._senders.pop()

@@ -49,6 +49,7 @@ from ..interface import (
     reject_omitted,
     unwrap_proxy,
 )
+from ..savepoint_warnings import SavepointSagas
 from .statement_hook import StatementHook
 from .testing import (
     SurroundingWrites,
@@ -289,6 +290,8 @@ class _ConnectionHooks:
             type(connection).connection = _JoinOnAccess()  # an instance's attribute has precedence
         connection.ensure_connection = self._ensure_connection
         connection.is_usable = self._is_usable
+        connection.savepoint = self._create_savepoint
+        connection.savepoint_rollback = self._roll_back_savepoint
         for method in ("commit", "rollback"):
             setattr(connection, method, partial(self._end_transaction, method))
         for method in ("on_commit", "get_rollback", "set_rollback"):
@@ -361,6 +364,19 @@ class _ConnectionHooks:
             return bool(type(connection).is_usable(connection))
         finally:
             self.is_paused = was_paused
+
+    def _create_savepoint(self) -> str | None:
+        name: str | None = type(self.connection).savepoint(self.connection)
+        if name and self.blocks:
+            block = self.blocks[-1]
+            block.savepoint_sagas = block.savepoint_sagas or {}
+            block.savepoint_sagas[name] = SavepointSagas(block.transaction)
+        return name
+
+    def _roll_back_savepoint(self, sid: str) -> None:
+        type(self.connection).savepoint_rollback(self.connection, sid)
+        if self.blocks and (sagas := (self.blocks[-1].savepoint_sagas or {}).get(sid)):
+            sagas.note_rollback()
 
     def _call_joined(self, method: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
         if block := self.find_block():
@@ -504,6 +520,9 @@ class _Block:
 
     An explicit one needs an idle connection, and a surrounding block delays its callbacks.
     """
+
+    savepoint_sagas: dict[str, SavepointSagas] | None = None
+    """For each savepoint that Django has set in this block, the sagas and events since then."""
 
     def __init__(
         self, hooks: _ConnectionHooks, transaction: Any, participant: Any, *, is_explicit: bool

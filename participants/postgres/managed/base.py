@@ -44,6 +44,7 @@ from syncpoint.coordinator.runtime.temporary_errors import (
 from syncpoint.coordinator.transaction.unawaited import AwaitTracker
 
 from ...orm.interface import note_statement
+from ...orm.savepoint_warnings import SavepointWrites
 from ..connection import psycopg_compat
 from ..connection.channel import ExchangeTimeout, run_blocking, send_cancel_request
 from ..connection.first_exchange import BeginUnconfirmed, FirstExchange, UserStatement
@@ -189,6 +190,8 @@ class BaseManagedConnection(BaseConnection[Row]):
     """The cursor of a write that ends in `RETURNING_ONE_PHASE_CHECK`."""
     _checked_xid: int | None = None
     """After the end, the xid if no further check must precede a one-phase commit."""
+    _savepoints: list[SavepointWrites] | None = None
+    """The open blocks of `transaction()`."""
     _end_reason = ""
     _lost = False
     _is_end_known = False
@@ -292,6 +295,12 @@ class BaseManagedConnection(BaseConnection[Row]):
     def mark_rollback_only(self, reason: str) -> None:
         """Make the branch vote no. Only the first reason is kept."""
         self.rollback_reason = self.rollback_reason or reason
+
+    def watch_writes(self) -> SavepointWrites:
+        """Follow the statements from now on, for a savepoint that has just been set."""
+        if self._savepoints is None:
+            self._savepoints = []
+        return SavepointWrites(self.context.participant, self._savepoints)
 
     def _track_cursor(self, cursor: Any) -> Any:
         """Remember the cursor, whose command tags show whether the branch has written."""
@@ -422,6 +431,9 @@ class BaseManagedConnection(BaseConnection[Row]):
         if self.has_raw_end:
             return False
         note_statement(query, "postgresql", searchable_text)
+        if self._savepoints:
+            for savepoint in tuple(self._savepoints):
+                savepoint.note_statement(searchable_text(query))
         if not self._session.statement_cache.record(query, parameters):
             return True
         self.has_changed_modes |= may_set_modes(query)

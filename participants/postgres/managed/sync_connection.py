@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import lru_cache
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar
 
 import psycopg
 from psycopg import Connection, ServerCursor, Transaction
@@ -23,6 +23,7 @@ from psycopg.rows import Row
 from syncpoint.coordinator.runtime.loop_thread import run_on_loop
 
 from ...orm.direct_writes import SavepointRecords
+from ...orm.savepoint_warnings import SavepointWrites
 from ..connection.channel import ExchangeTimeout, run_blocking
 from ..connection.first_exchange import BeginUnconfirmed, FirstExchange
 from ..connection.psycopg_compat import rebind_notifies
@@ -227,6 +228,13 @@ class _SyncSavepoint(Transaction):
     """Savepoint that does not mask the user's exception if the connection is unusable."""
 
     records: SavepointRecords
+    _writes: SavepointWrites
+
+    def __enter__(self) -> Self:
+        super().__enter__()
+        managed: Any = self.connection
+        self._writes = managed.watch_writes()
+        return self
 
     def __exit__(
         self,
@@ -234,8 +242,12 @@ class _SyncSavepoint(Transaction):
         exc_val: BaseException | None,
         exc_tb: TracebackType | None,
     ) -> bool:
-        if exc_val is not None and fail_savepoint_if_unusable(self):
-            return False
-        if exc_val is not None or self.force_rollback:
-            self.records.discard()
-        return super().__exit__(exc_type, exc_val, exc_tb)
+        is_rolled_back = exc_val is not None or self.force_rollback
+        try:
+            if exc_val is not None and fail_savepoint_if_unusable(self):
+                return False
+            if is_rolled_back:
+                self.records.discard()
+            return super().__exit__(exc_type, exc_val, exc_tb)
+        finally:  # another statement may have been waiting for the connection before this one
+            self._writes.close(is_rolled_back=is_rolled_back)
