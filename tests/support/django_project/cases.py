@@ -488,6 +488,27 @@ class Committing(Common, TransactionTestCase):
             cursor.execute("SELECT count(*) FROM syncpoint_fence")
             assert cursor.fetchone() == (1,)
 
+    def test_saga_of_undone_atomic_starts_with_one_warning(self):
+        coordinator.blocking.close()
+        self.addCleanup(coordinator.blocking.open)
+        sagas = Sagas(coordinator, run=False)
+        self.addCleanup(coordinator.companions.remove, sagas)
+        self.addCleanup(coordinator.blocking.close)
+        coordinator.blocking.open()
+
+        def enqueue(step):
+            with suppress(KeyError), transaction.atomic():
+                sagas.blocking.enqueue("remind", service="undone")
+                step()
+
+        with self.assertNoLogs("syncpoint.transactional", "WARNING"):
+            run(partial(enqueue, place))
+        with self.assertLogs("syncpoint.transactional", "WARNING") as logs:
+            run(partial(enqueue, fail))
+            run(partial(enqueue, fail))
+        assert [record.what for record in logs.records] == ["saga-not-rolled-back"]
+        assert len(sagas.blocking.list(service="undone")) == 3
+
     def test_transactional_step_joins_in_its_worker_thread(self):
         coordinator.blocking.close()
         self.addCleanup(coordinator.blocking.open)
