@@ -41,8 +41,8 @@ from syncpoint.coordinator.runtime.outages import mark_database_outage, note_use
 from syncpoint.coordinator.transaction.context import (
     active_transaction,
     check_remaining_work,
-    current,
     current_snapshot,
+    get_current,
 )
 from syncpoint.coordinator.transaction.diagnosis import pool_reporters
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
@@ -138,7 +138,7 @@ def _find(dialect: Dialect) -> tuple[Transaction, Any] | None:
     Raises:
         TransactionError: The work belongs to a transaction that has aborted.
     """
-    transaction = current()
+    transaction = get_current()
     if transaction is None or (transaction.is_left and not transaction._has_failed):
         return None
     for reference in EngineState.of(dialect).participants:
@@ -159,7 +159,7 @@ def _find(dialect: Dialect) -> tuple[Transaction, Any] | None:
 
 def _may_join(guard: Guard | None) -> bool:
     """Return True if there is a current transaction, and an object has not joined it."""
-    transaction = current()
+    transaction = get_current()
     return transaction is not None and (guard is None or guard.transaction is not transaction)
 
 

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from enum import Enum, auto
 from functools import partial
-from itertools import chain, starmap
+from itertools import chain, repeat, starmap
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 from weakref import WeakKeyDictionary, ref
 
@@ -55,6 +55,7 @@ if TYPE_CHECKING:
 
 OBJECTS_PER_SEARCH = 20
 """The sessions and objects that `Scope.find_unflushed_update` may examine per call, on average."""
+_ALL_NONE = repeat(None)
 _HANDOVER = ("handover",)
 _OVER = "the transaction is over: nothing can enlist"
 
@@ -337,17 +338,18 @@ class Guard:
     def override(self, target: object, **methods: Any) -> None:
         """Replace methods of an object until the transaction ends."""
         attributes = vars(target)
-        previous = {name: attributes[name] for name in methods.keys() & attributes.keys()}
+        shadowed = methods.keys() & attributes.keys()
+        previous = {name: attributes[name] for name in shadowed} if shadowed else {}
         self._replaced.append((attributes, methods, previous))
-        attributes.update(methods)
+        attributes |= methods
 
     def _restore(self) -> None:
         del guards[self.target]
         while self._replaced:
             attributes, methods, previous = self._replaced.pop()
-            for name in methods:
-                attributes.pop(name, None)
-            attributes.update(previous)
+            # A transaction restores about 25 methods for each session, so this loop runs in C.
+            list(map(attributes.pop, methods, _ALL_NONE))
+            attributes |= previous
 
     def commit(self, **_: object) -> None:
         if self.mode is EnlistMode.MANUAL:
