@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from functools import cache
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol, TypeVar
 
 from syncpoint.adapter import ConfigurationError, Participant, Transaction, TransactionError
 from syncpoint.coordinator.transaction.context import (
@@ -40,6 +40,13 @@ _PARAMETER = re.compile(
     r"(\bset_config\"?\s*\((?:\s|--[^\n]*|/\*.*?\*/)*+)?(?:%%|%\((\w+)\)s|\$(\d+)|(%s))",
     re.IGNORECASE | re.DOTALL,
 )
+
+
+class EarlierSetting(NamedTuple):
+    """The `Statement` for a setting that a connection already had when its transaction began."""
+
+    statement: str
+    parameters: tuple[str, str]
 
 
 class ORMBranch(Protocol):
@@ -121,7 +128,8 @@ class SQLDatabase(Protocol):
             commits: False rolls back, which on PostgreSQL also ends the effect of a plain SET.
 
         Returns:
-            The statements that restore the transaction's local settings.
+            The statements that restore the transaction's local settings. One that it has not made
+            itself is an `EarlierSetting`.
 
         Raises:
             ConfigurationError: The transaction has done more than read. It is still open.

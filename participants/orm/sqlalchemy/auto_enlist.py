@@ -452,15 +452,15 @@ def _join_earlier_connection(
                 apply_settings(connection, settings)
         raise
     state.checkpoint = None
-    guard.inherit_settings(checkpoint or guard, settings or state.path_and_role)
+    guard.session = None if checkpoint is None else checkpoint.session
+    guard.inherit_settings(settings or state.path_and_role)
     if not held_for:
         guard.activate_settings()
-    guard.has_session = checkpoint is not None
     guard.handle.forget_work()  # it has only read
     if database.participant not in EngineState.of(connection.dialect).strict:
         guard.shared.abort_if_work = scope.abort_if_work
     _set_enlist_mode(guard, database)
-    if guard.has_session and state.wants_savepoint:
+    if checkpoint is not None and state.wants_savepoint:
         guard.use_savepoint()
     return guard
 
@@ -514,7 +514,7 @@ def join_session(
         return None  # it ends only a savepoint of a connection that has joined
     reject_twophase(session)
     if isinstance(joined := guards.get(bind), ConnectionGuard):
-        joined.has_session = True
+        joined.session = session
     scope = _require_api(*found, candidate)
     connections = [each for each in list_session_connections(session) if each not in guards]
     scope.transaction.has_external_connection |= bool(connections)
@@ -621,7 +621,7 @@ def _on_session_begin(
 ) -> None:
     if EngineState.of(connection.dialect).participants:
         if (joined := join_connection(connection)) is not None:
-            joined.has_session = True
+            joined.session = session
         if session.join_transaction_mode == "create_savepoint":
             _request_savepoint(session, connection, joined)
         if find_reader(connection.dialect) is not None:

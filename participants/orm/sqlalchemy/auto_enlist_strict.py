@@ -13,7 +13,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NoReturn
+from typing import Any, Literal, NoReturn
 from weakref import WeakSet
 
 from sqlalchemy import Connection, Result
@@ -51,6 +51,7 @@ class AutoSessionGuard(SessionGuard):
     """A session under `auto_enlist="strict"`. `join` enlists one of its connections."""
 
     mode = EnlistMode.STRICT
+    checkpoint: SessionCheckpoint
     _is_preparing = False
     _has_ended_root = False
 
@@ -61,8 +62,7 @@ class AutoSessionGuard(SessionGuard):
         checkpoint: SessionCheckpoint,
         join: Callable[[Connection], object],
     ) -> None:
-        self.checkpoint = checkpoint
-        super().__init__(scope, session, self._leave, checkpoint.enter)
+        super().__init__(scope, session, self._leave, checkpoint)
         self._join = join
         # The caller's block also covers a retry, for which the checkpoint has suspended it.
         is_in_block = sqlalchemy_compat.is_in_block(session)
@@ -80,12 +80,12 @@ class AutoSessionGuard(SessionGuard):
             self.watch(root)
 
     def _leave(self, is_committed: bool) -> None:
-        self.checkpoint.leave(is_committed, keeps_settings=self._is_left_open)
+        is_left_open = self._is_abandoned and not self._has_ended_root
+        self.checkpoint.leave(is_committed, keeps_settings=is_left_open)
 
     @property
-    def _is_left_open(self) -> bool:
-        """True if the transaction from before the call would still be open without Syncpoint."""
-        return self._is_abandoned and not self._has_ended_root
+    def _keeps_settings(self) -> bool:
+        return self.checkpoint.is_in_block or not (self._has_ended_root or self._commits_on_return)
 
     def _intercept(self) -> None:
         session = self.session
@@ -206,14 +206,14 @@ class AutoSessionGuard(SessionGuard):
             if self._is_about_to_flush:
                 self._abort_interrupted_flush()
             self._check_rollback()
-            self._save_unjoined_settings()
+            self._save_unjoined_settings("rollback")
         finally:
             end_locally(partial(SessionTransaction.rollback, root, **options))
 
-    def _save_unjoined_settings(self, *, commits: bool = False) -> None:
+    def _save_unjoined_settings(self, ending: Literal["commit", "rollback", "close"]) -> None:
         if self._scope.has_earlier_connections:
             with self._scope.lock_handover():
-                self.checkpoint.save_unjoined_settings(commits=commits)
+                self.checkpoint.save_unjoined_settings(ending)
 
     @property
     def _is_about_to_flush(self) -> bool:
@@ -240,7 +240,7 @@ class AutoSessionGuard(SessionGuard):
             for guard in self._list_connection_guards():
                 if not guard.handle.is_undone_by_close:
                     guard.handle.forget_work()
-            self._save_unjoined_settings()
+            self._save_unjoined_settings("close")
         finally:
             close()
 
@@ -331,7 +331,7 @@ class AutoSessionGuard(SessionGuard):
         announces = self._ended and not session.in_transaction()
         try:
             try:
-                self._save_unjoined_settings()
+                self._save_unjoined_settings("rollback")
             finally:
                 Session.rollback(session)
             if announces:
@@ -348,9 +348,9 @@ class AutoSessionGuard(SessionGuard):
 
     def _apply_commit(self) -> None:
         session = self.session
+        if self._scope.has_earlier_connections and self._keeps_settings:
+            self._save_unjoined_settings("commit")
         if self._is_abandoned:
-            if self._is_left_open:
-                self._save_unjoined_settings(commits=True)
             self._unannounced.append(self._root)
             commit = partial(super()._apply_outcome, is_committed=True)
             muted = partial(sqlalchemy_compat.call_muted, session, "after_commit", commit)

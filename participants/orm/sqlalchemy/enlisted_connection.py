@@ -62,6 +62,8 @@ class ConnectionGuard(Guard):
     """An enlisted `Connection`, whose statements go through `handle` to the branch."""
 
     is_executing = False
+    session: Session | None = None
+    """The latest session to have used it, under `auto_enlist`."""
     settings: OwnSettings | None = None
     """The settings that must be in effect for its statements."""
     _changed_settings: Collection[str] = ()
@@ -85,7 +87,6 @@ class ConnectionGuard(Guard):
         self._holds_lock = False
         self._changes_before: int | None = None
         self._write_count = 0
-        self.has_session = False
         scope.connections.append(self)
         sqlalchemy_compat.replace_proxy(connection, handle)
         self.override(
@@ -140,10 +141,12 @@ class ConnectionGuard(Guard):
         """False if a session or a block may rely on SQLAlchemy's transaction staying open."""
         if self.mode is not EnlistMode.LENIENT:
             return self.requires_commit
-        is_held = self.has_session or sqlalchemy_compat.is_in_block(self.connection)
+        is_held = self.session is not None or sqlalchemy_compat.is_in_block(self.connection)
         return not (self.is_explicit or is_held)
 
     def _close_later(self) -> None:
+        if self._locked_switch is not None and self._locked_switch.is_held_here:
+            self._end_statement()  # a listener's error has hidden the statement's end
         if self.mode in AUTOMATIC and self.handle.has_uncommitted_writes:
             self._abort_unfinished()
         self.handle.abandon_stream()
@@ -169,10 +172,10 @@ class ConnectionGuard(Guard):
         self.shared.set_modes({key: options.pop(key) for key in MODES if key in options})
         return Connection.execution_options(self.connection, **options)
 
-    def inherit_settings(self, owner: object, settings: LocalSettings) -> None:
+    def inherit_settings(self, settings: LocalSettings) -> None:
         """Give the connection the settings that it or its session had before the transaction."""
         if settings:
-            self.settings = self._get_switch().inherit(owner, settings)
+            self._get_switch().assign(self, settings)
 
     def activate_settings(self) -> None:
         """Put its settings into effect now, for work that does not go through SQLAlchemy."""
@@ -256,7 +259,8 @@ class ConnectionGuard(Guard):
         """Wait for the statements of other threads, and of other tasks if any has settings."""
         if not self.transaction.blocking:
             switch = self.shared.settings
-            if switch is not None and self._locked_switch is None and switch.acquire():
+            if switch is not None and self._locked_switch is None and not switch.is_held_here:
+                switch.acquire()
                 self._locked_switch = switch
         elif not self._holds_lock:
             acquire = self.shared.statement_lock.acquire
@@ -361,6 +365,7 @@ class ConnectionGuard(Guard):
             switch.after_change(self, is_rollback=is_rollback)
         elif may_write(statement, "postgresql"):
             switch.after_write(self)
+        switch.resume_streams(self)
 
     def reject_running_writer(self) -> None:
         """Abort if another task is between its writes and its `commit()`."""

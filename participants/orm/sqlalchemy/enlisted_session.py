@@ -22,6 +22,7 @@ from . import sqlalchemy_compat
 from .after_end import forget_vote, watch_after_vote
 from .enlisted_connection import is_write_statement
 from .expiry import commit_without_expiry, expire_deferred, has_pydantic_objects, load_columns
+from .handover import SessionCheckpoint
 from .savepoints import watch_open_blocks
 from .scope import (
     BeginBlock,
@@ -44,7 +45,7 @@ class SessionGuard(Guard):
 
     Args:
         on_end: Called last, with True if the transaction has committed or voted yes.
-        on_enter: Called once before the session's first query.
+        checkpoint: The state that the session had before it joined, if it is the application's.
     """
 
     _write_checks: tuple[tuple[Connection, Callable[..., None]], ...] = ()
@@ -54,12 +55,13 @@ class SessionGuard(Guard):
         scope: Scope,
         session: Session,
         on_end: Callable[[bool], None],
-        on_enter: Callable[[], object] = lambda: None,
+        checkpoint: SessionCheckpoint | None = None,
     ) -> None:
         super().__init__(scope, session)
         self.session = session
         self._on_end = on_end
-        self._on_enter = on_enter
+        self.checkpoint = checkpoint
+        self._has_entered = False
         scope.sessions.append(self)
         expire_deferred(session)
         self._intercept()
@@ -137,8 +139,10 @@ class SessionGuard(Guard):
         return False
 
     def enter(self) -> None:
-        on_enter, self._on_enter = self._on_enter, lambda: None
-        on_enter()
+        """Prepare the session for its first query."""
+        if not self._has_entered and self.checkpoint is not None:
+            self._has_entered = True
+            self.checkpoint.enter()
 
     def _begin(self, nested: bool = False) -> Any:
         return Session.begin(self.session, nested=True) if nested else BeginBlock(self, self._root)
@@ -152,6 +156,11 @@ class SessionGuard(Guard):
     @property
     def _commits_on_return(self) -> bool:
         return True
+
+    @property
+    def _keeps_settings(self) -> bool:
+        """True if the transaction from before the call would stay open without Syncpoint."""
+        return self.checkpoint is not None and self.checkpoint.is_in_block
 
     def flush_pending(self) -> None:
         """Send the changes that the commit would send, and leave the session usable."""
@@ -178,6 +187,8 @@ class SessionGuard(Guard):
         if not self.session.is_active:
             self.abort()  # usually a failed flush has given the reason already
             return
+        if self.checkpoint is not None and self.checkpoint.settings and self._keeps_settings:
+            self.checkpoint.save_final_settings()
         try:
             self._prepare_root()
         except InvalidRequestError:

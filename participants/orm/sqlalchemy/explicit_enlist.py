@@ -455,7 +455,7 @@ def _enlist_session(
         raise
     expire_deferred(session)
     handover.take_over()
-    guard = SessionGuard(scope, session, handover.leave, handover.enter)
+    guard = SessionGuard(scope, session, handover.leave, handover)
     guard.bind_to(connection)
     return guard
 

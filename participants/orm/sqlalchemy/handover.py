@@ -11,14 +11,14 @@ an asynchronous session cannot load on access.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 from contextvars import ContextVar
 from functools import cache, partial
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, Literal, NamedTuple, NoReturn
 from weakref import ref
 
-from sqlalchemy import Connection, Dialect, Engine, event, inspect
+from sqlalchemy import Connection, Dialect, Engine, inspect
 from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 from sqlalchemy.orm.attributes import set_committed_value
@@ -28,14 +28,22 @@ from syncpoint.coordinator.runtime.log_setup import emit
 from syncpoint.coordinator.transaction.context import (
     active_transaction,
     suspend_transaction,
-    suspended_transaction,
 )
 
 from ...sql_scanner import Effect, scan
 from ..interface import SQLDatabase, open_transaction_error
 from . import sqlalchemy_compat
 from .expiry import copy_loaded, defer_expiry
-from .local_settings import apply_settings, build_settings, may_change_settings, use_driver
+from .local_settings import (
+    apply_settings,
+    build_settings,
+    can_choose_rows,
+    find_tenant_settings,
+    list_own_names,
+    may_change_settings,
+    read_settings,
+    use_driver,
+)
 from .savepoints import list_binds
 from .scope import guards
 from .shared_connection import LIBPQ_IDLE, MODES
@@ -118,7 +126,9 @@ class SessionCheckpoint:
     """
 
     _has_lost_settings = False
+    _has_lost_tenant = False
     _has_lost_writes = False
+    _final_settings: Mapping[Dialect, LocalSettings] = {}
 
     def __init__(
         self,
@@ -137,7 +147,7 @@ class SessionCheckpoint:
         self.is_in_block = sqlalchemy_compat.is_in_block(session)
         self.options = get_options(root) if root else (inherited and inherited.options) or {}
         self._transaction: ref[Any] = ref(transaction)  # a connection may keep the checkpoint
-        self._session = session
+        self.session = session
         self._is_async = dialect.is_async
         self._unapplied = set(self.settings)
         """The engines whose settings have yet to be applied in this transaction."""
@@ -154,10 +164,12 @@ class SessionCheckpoint:
         if inherited is not None and inherited.has_lost_settings:
             _reject(transaction, _LOST_SETTINGS)
         if abort is not None:
-            self._reject_incomplete_retry(transaction, abort)
+            is_retry = inherited is not None and inherited.retried_name == _get_name(transaction)
+            self._reject_incomplete_retry(transaction, abort, is_retry=is_retry)
 
-    def _reject_incomplete_retry(self, transaction: Transaction, abort: SessionAbort) -> None:
-        is_retry = abort.retried_name == _get_name(transaction)
+    def _reject_incomplete_retry(
+        self, transaction: Transaction, abort: SessionAbort, *, is_retry: bool
+    ) -> None:
         if is_retry and abort.has_lost_writes:
             abort.has_lost_writes = False
             _reject(
@@ -177,14 +189,14 @@ class SessionCheckpoint:
 
     def take_over(self) -> None:
         """Keep the session's connections and objects for the transaction. Sends nothing."""
-        self._resume_block = sqlalchemy_compat.suspend_ended_block(self._session)
-        if (self.settings or self.options) and not self._session.in_transaction():
+        self._resume_block = sqlalchemy_compat.suspend_ended_block(self.session)
+        if (self.settings or self.options) and not self.session.in_transaction():
             self._pass_on(self.options, is_optional=False)  # from the ended block
         self._save_objects()
 
     def enter(self) -> None:
         """Refresh the objects that the last abort restored."""
-        session = self._session
+        session = self.session
         if (abort := self._state.abort) is None:
             return
         for state, names in abort.restored.items():
@@ -203,12 +215,12 @@ class SessionCheckpoint:
         That happens when the connection joins another global transaction, under `requires_new`.
         """
         if (
-            self._session in guards
-            and connection in sqlalchemy_compat.list_session_connections(self._session)
+            self.session in guards
+            and connection in sqlalchemy_compat.list_session_connections(self.session)
             and not (connection.closed or connection.invalidated or connection.in_transaction())
             and not sqlalchemy_compat.is_in_block(connection)
         ):
-            sqlalchemy_compat.begin_again(self._session, connection)
+            sqlalchemy_compat.begin_again(self.session, connection)
             ORMConnectionState.of(connection).checkpoint = self
             self.provide_settings(connection)
 
@@ -223,34 +235,74 @@ class SessionCheckpoint:
         self.settings[connection.dialect] = settings
         self._has_used_settings |= is_used
         # Only a participant's settings can be read, so an engine such as its replica shares them.
-        for other in sqlalchemy_compat.list_session_connections(self._session):
+        for other in sqlalchemy_compat.list_session_connections(self.session):
             state = ORMConnectionState.of(other)
             is_unreadable = state.checkpoint is self and state.participant is None
             if is_unreadable and other.dialect.driver == connection.dialect.driver:
                 self.settings[other.dialect] = settings
 
-    def save_unjoined_settings(self, *, commits: bool = False) -> None:
-        """Save the settings of the connections that have not joined, whose transactions now end."""
-        for connection in sqlalchemy_compat.list_session_connections(self._session):
+    def save_unjoined_settings(self, ending: Literal["commit", "rollback", "close"]) -> None:
+        """Save the settings of the connections that have not joined, before the session ends."""
+        for connection in sqlalchemy_compat.list_session_connections(self.session):
             state = ORMConnectionState.of(connection)
             if state.checkpoint is not self or state.participant is None or connection in guards:
                 continue
-            statements = (state.history and state.history.statements) or ()
-            summaries = [scan(statement, connection.dialect.name) for statement, _ in statements]
-            self._has_lost_writes |= any(each.effect is Effect.WRITES for each in summaries)
+            texts = [text for text, _ in (state.history and state.history.statements) or ()]
+            summaries = [scan(text, connection.dialect.name) for text in texts]
+            # The session may leave the transaction of the application's own connection open.
+            may_continue = connection is self.session.bind and ending != "rollback"
+            if not may_continue:
+                self._has_lost_writes |= any(each.effect is Effect.WRITES for each in summaries)
             if connection.dialect.name != "postgresql":  # settings do not end with a transaction
                 continue
             are_lost = connection.invalidated
             try:
                 database = state.participant._sql_database()
-                if settings := hand_over_connection(
+                commits = may_continue or ending == "commit"
+                settings = hand_over_connection(
                     connection, database, keeps_settings=True, commits=commits
-                ):
+                )
+                if settings:
                     self.save_settings(connection, settings, is_used=False)
+                if may_continue:
+                    apply_settings(connection, settings)
             except (ConfigurationError, DBAPIError):  # it has done more than read, or is lost
                 are_lost = True
             if are_lost and connection.dialect not in self.settings:
-                self._has_lost_settings |= any(map(may_change_settings, summaries))
+                self._note_lost_settings(texts)
+
+    def _note_lost_settings(self, statements: list[str]) -> None:
+        for statement in statements:
+            summary = scan(statement, "postgresql")
+            if may_change_settings(summary) and "transaction" not in statement.lower().split():
+                self._has_lost_settings = True
+                self._has_lost_tenant |= "set_config" in summary.calls  # its name may be bound
+                self._has_lost_tenant |= bool(find_tenant_settings(statement, None))
+
+    def save_final_settings(self) -> None:
+        """Before a commit that the settings outlast, read the values that the function has left."""
+        if not self._has_tenant:
+            return
+        final: dict[Dialect, LocalSettings] = dict.fromkeys(
+            self.settings.keys() - self._unapplied, ()
+        )
+        self._final_settings = final
+        for connection in sqlalchemy_compat.list_session_connections(self.session):
+            guard: Any = guards.get(connection)
+            if guard is None or connection.dialect not in final:
+                continue
+            names = list_own_names(self.settings[connection.dialect])
+            names |= guard.settings.names if guard.settings else set()
+            with suppress(DBAPIError):  # the commit reports a failed transaction
+                guard.activate_settings()
+                values = read_settings(connection, sorted(names)) if names else {}
+                final[connection.dialect] = build_settings(connection.dialect, values)
+
+    @property
+    def _has_tenant(self) -> bool:
+        """True if the session itself has made a setting that can choose rows."""
+        names = (name for each in self.settings.values() for name in list_own_names(each))
+        return any(map(can_choose_rows, names))
 
     def provide_settings(self, connection: Connection) -> None:
         """Apply the settings to a connection on which the session has just begun."""
@@ -262,15 +314,15 @@ class SessionCheckpoint:
         if guard is None:
             apply_settings(connection, settings)
         else:
-            guard.inherit_settings(self, settings)
+            guard.inherit_settings(settings)
             guard.activate_settings()
 
     def connect_for_settings(self) -> None:
         """In a retry, apply the settings at a point where the first attempt's connections join."""
-        for bind in list(list_binds(self._session)) if self._unapplied else ():
+        for bind in list(list_binds(self.session)) if self._unapplied else ():
             if bind.dialect in self._unapplied:
                 self._unapplied.remove(bind.dialect)
-                Session.connection(self._session, {"bind": bind})
+                Session.connection(self.session, {"bind": bind})
 
     def leave(self, is_committed: bool, *, keeps_settings: bool = False) -> None:
         """Finish after the session's transaction has ended, and prepare a retry after an abort.
@@ -281,25 +333,31 @@ class SessionCheckpoint:
         self._resume_block()
         if not is_committed:
             self._restore()
-        elif sqlalchemy_compat.get_ended_block(self._session) is not None:
+            return
+        if not (self.is_in_block or self.settings):
+            return
+        self._has_lost_settings = self._has_lost_tenant
+        if sqlalchemy_compat.get_ended_block(self.session) is not None:
+            self.settings = {**self.settings, **self._final_settings} if self._has_tenant else {}
             self._pass_on({}, is_optional=False)
-        elif self.settings and keeps_settings:
+        elif self._has_tenant and keeps_settings:
+            self.settings |= self._final_settings
             self._pass_on({}, is_optional=True)
-        elif self.settings and (outermost := _find_outermost()) is not None:
+        elif self._has_tenant and (outermost := _find_outermost()) is not None:
             self._pass_on({}, is_optional=True)
-            outermost.after_end(partial(_end_after_commit, self._session))
+            outermost.after_end(partial(_end_after_commit, self.session))
 
     def _save_objects(self) -> None:
         """Remember the loaded attributes of the session's objects, as before any change."""
-        if not self._is_async or not self._session.identity_map:
+        if not self._is_async or not self.session.identity_map:
             return
-        self._instances = list(self._session.identity_map.values())
-        for state in self._session.identity_map.all_states():
+        self._instances = list(self.session.identity_map.values())
+        for state in self.session.identity_map.all_states():
             self._values.setdefault(state, {}).update(copy_loaded(state))
 
     def _restore(self) -> None:
         """Restore the session after its rollback, without sending anything."""
-        session = self._session
+        session = self.session
         previous = self._state.abort  # remains if the attempt ended in `enter`
         restored = {} if previous is None else previous.restored
         for state, values in self._values.items():
@@ -307,37 +365,43 @@ class SessionCheckpoint:
                 for name, value in values.items():
                     set_committed_value(instance, name, value)
                 restored[state] = list(values)
-        transaction = self._transaction()
-        may_be_retried = transaction is not None and transaction._hooks.may_be_retried
         self._state.abort = SessionAbort(
-            restored,
-            self._has_read,
-            lost_changes=self._changes,
-            has_lost_writes=self._has_lost_writes,
-            retried_name=_get_name(transaction) if may_be_retried else None,
+            restored, self._has_read, self._changes, self._has_lost_writes
         )
         if restored and not self._has_read:
             defer_expiry(session, list(restored))
-        self._pass_on(self.options, is_optional=not (self._has_used_settings or self.options))
+        transaction = self._transaction()
+        retried_name = None
+        if transaction is None or not transaction._hooks.may_be_retried:
+            self._has_lost_settings = self._has_lost_tenant
+            if not (self._has_used_settings or self._has_tenant):
+                self.settings = {}
+        elif self._changes or self._has_lost_writes:
+            retried_name = _get_name(transaction)
+        is_optional = not (self._has_used_settings or self.options)
+        self._pass_on(self.options, is_optional=is_optional, retried_name=retried_name)
 
-    def _pass_on(self, options: ConnectionOptions, *, is_optional: bool) -> None:
+    def _pass_on(
+        self, options: ConnectionOptions, *, is_optional: bool, retried_name: str | None = None
+    ) -> None:
         """Begin a transaction of the session that applies the settings before its first statement.
 
         They end with that transaction, as the originals would have. In a block whose transaction
         has ended, only another call can use the session, so they stay with that transaction.
         """
-        session = self._session
+        session = self.session
         block = sqlalchemy_compat.get_ended_block(session)
-        if block is None and not (self.settings or options or self._has_lost_settings):
+        if block is None and not (
+            self.settings or options or self._has_lost_settings or retried_name is not None
+        ):
             return
         with suspend_transaction():  # or it would join the caller of `requires_new`
             root = block or session.get_transaction() or Session.begin(session)
         state = RootState.of(root)
         state.settings = self.settings
         state.is_optional = is_optional
+        state.retried_name = retried_name
         reuse_options(root, options)
-        if self.settings and not event.contains(session, "after_begin", _apply_inherited):
-            event.listen(session, "after_begin", _apply_inherited)
         if is_optional:
             sqlalchemy_compat.call_before(session, {"begin": end_optional_transaction})
         if self._has_lost_settings:
@@ -376,7 +440,7 @@ class SessionHandover(SessionCheckpoint):
         if self.connection is not None:
             self._apply_settings(self.connection)
         elif self.settings:
-            self._session.connection()  # applies the deferred settings
+            self.session.connection()  # applies the deferred settings
         super().enter()
 
     def _apply_settings(self, connection: Connection) -> None:
@@ -392,7 +456,7 @@ class SessionHandover(SessionCheckpoint):
                 self._apply_settings(connection)
                 return
         self._save_objects()
-        self._session.rollback()
+        self.session.rollback()
         self.leave(is_committed=False)
 
 
@@ -411,7 +475,7 @@ def _get_name(transaction: Any) -> str:
 
 def _find_outermost() -> Any:
     """Return the first of the running transactions that surround the caller, or None."""
-    transaction = active_transaction() or suspended_transaction()
+    transaction = active_transaction()
     while transaction is not None and transaction._outer is not None:
         transaction = transaction._outer
     return transaction
@@ -465,7 +529,8 @@ def reuse_options(root: SessionTransaction, options: ConnectionOptions) -> None:
         sqlalchemy_compat.set_default_options(root, get_defaults)
 
 
-def _apply_inherited(_: Session, transaction: SessionTransaction, connection: Connection) -> None:
+def apply_inherited(transaction: SessionTransaction, connection: Connection) -> None:
+    """Apply the settings of a session's transaction, unless the connection's guard has them."""
     has_own = getattr(guards.get(connection), "settings", None) is not None
     if not has_own and (settings := RootState.of(transaction).settings):
         apply_settings(connection, settings.get(connection.dialect, ()))

@@ -16,23 +16,26 @@ Not all savepoints are visible here. Values that a rollback could undo are set t
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, nullcontext
 from itertools import count
 from typing import TYPE_CHECKING, Any
 
-from sqlalchemy import Connection, Dialect
+from sqlalchemy import Connection, CursorResult, Dialect, event
 from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import Session
+
+from syncpoint.adapter import TransactionError
 
 from ...sql_scanner import Summary, strip_comments
 from ..direct_writes import get_runner
-from ..interface import find_bound_names
+from ..interface import EarlierSetting, find_bound_names
+from .scope import Scope, guards
 from .shared_connection import ConnectionHandle, SharedConnection, TransactionLock, doom
 from .state import LocalSettings, ORMConnectionState
 
 if TYPE_CHECKING:
     from .enlisted_connection import ConnectionGuard
-    from .scope import Scope
 
 _MARKER = "syncpoint.settings"
 _SET = re.compile(r"(?:^|;)\s*(?:re)?set\s+(?:local\s+|session\s+)?([\w$.\"]+)", re.IGNORECASE)
@@ -41,20 +44,23 @@ _SYNONYMS = {"schema": "search_path"}
 
 
 class OwnSettings:
-    """The settings of one connection, or of all connections that a session opens in a branch.
+    """The settings of a session in one branch, or those of a connection that has no session.
 
     Attributes:
-        values: Their values when they were last saved. Those on the server may be newer.
-        outlives_connection: True if the session's next connection continues with them.
+        names: The settings that it has made itself, which are restored after other work.
+        values: Their values when they were last saved. Those on the server may be newer. Before
+            the first use, it also has the settings that the connection brought from its pool.
     """
 
-    def __init__(self, settings: LocalSettings = (), *, outlives_connection: bool = False) -> None:
+    def __init__(self, settings: LocalSettings = ()) -> None:
         self.values: dict[str, str] = dict(setting for _, setting in settings)
-        self.names = set(self.values)
-        self.outlives_connection = outlives_connection
+        self.names = list_own_names(settings)
 
     def save(self, current: Mapping[str, str]) -> None:
         self.values = {name: current[name] for name in self.names if name in current}
+
+    def conflicts_with(self, other: OwnSettings) -> bool:
+        return any(other.values.get(name, value) != value for name, value in self.values.items())
 
 
 class SettingsSwitch:
@@ -71,35 +77,37 @@ class SettingsSwitch:
         self._marker = ""
         """The marker's value, if a rollback could undo those settings."""
         self._markers = count(1)
-        self._inherited: dict[object, OwnSettings] = {}
+        self._sessions: dict[Session, OwnSettings] = {}
+        self._streams: dict[ConnectionGuard, CursorResult[Any]] = {}
         self._lock = TransactionLock(scope.transaction)
         self._lock_holder: object = None
 
-    def acquire(self) -> bool:
-        """Wait for other tasks' statements. Return False if this task holds the lock already."""
-        runner = get_runner()
-        if self._lock_holder is runner:
-            return False
+    @property
+    def is_held_here(self) -> bool:
+        return self._lock_holder is get_runner()
+
+    def acquire(self) -> None:
+        """Wait for the statements of other tasks."""
         self._lock.__enter__()
-        self._lock_holder = runner
-        return True
+        self._lock_holder = get_runner()
 
     def release(self) -> None:
         self._lock_holder = None
         self._lock.__exit__()
 
-    def inherit(self, owner: object, settings: LocalSettings) -> OwnSettings:
-        """Return the current state of the settings that an owner had before the transaction."""
-        if owner not in self._inherited:
-            self._inherited[owner] = OwnSettings(settings, outlives_connection=True)
-        return self._inherited[owner]
+    def assign(self, guard: ConnectionGuard, settings: LocalSettings = ()) -> None:
+        """Give a connection the settings of its session. They start as `settings`."""
+        guard.settings = OwnSettings(settings)
+        if guard.session is not None:
+            guard.settings = self._sessions.setdefault(guard.session, guard.settings)
+        event.listen(guard.connection, "after_execute", _note_stream)
 
     def before_statement(
         self, guard: ConnectionGuard, summary: Summary, names: Collection[str]
     ) -> None:
         """Prepare a statement, which sets the settings in `names`."""
-        if names and guard.settings is None:
-            guard.settings = OwnSettings()
+        if guard.settings is None and (names or guard.session in self._sessions):
+            self.assign(guard)
         # A rollback must also work in a failed transaction, which rejects any query.
         if guard.settings is not None and summary.commands[:1] != ("rollback",):
             self.activate(guard)
@@ -113,18 +121,14 @@ class SettingsSwitch:
         if own is previous and not self._marker:
             self._active = guard
             return
-        is_finished = self._active is None or self._active.connection.closed
-        is_needed = previous is not None and (previous.outlives_connection or not is_finished)
-        current = {}
-        if is_needed or self._marker or (previous is not None and own.values):
-            current = self._read(guard, own.names | (previous.names if previous else set()))
+        current = {} if previous is None else self._read(guard, own.names | previous.names)
         is_intact = not self._marker or current.get(_MARKER) == self._marker
         if own is previous and is_intact:
             self._active = guard
             if not self._may_be_undone(guard):
                 self._marker = ""
             return
-        if previous is not None and is_needed and is_intact:
+        if previous is not None and is_intact:
             previous.save(current)
         self._active = None
         self._marker = ""
@@ -158,6 +162,31 @@ class SettingsSwitch:
             )
             doom(self._shared.transaction, reason, None)
 
+    def note_stream(self, guard: ConnectionGuard, result: CursorResult[Any]) -> None:
+        """Record a streamed result. Row-level security reads the settings again at each fetch."""
+        own = guard.settings
+        others = (each.settings for each in self._list_streaming(guard))
+        if own is not None and any(each and each.conflicts_with(own) for each in others):
+            result.close()
+            raise TransactionError(
+                "two sessions with different settings cannot stream results at the same time, "
+                "because they share a connection: fetch the first result, or close it"
+            )
+        self._streams[guard] = result
+
+    def resume_streams(self, guard: ConnectionGuard) -> None:
+        """After a connection's statement, restore the settings of another's streamed result."""
+        for other in self._list_streaming(guard):
+            self.activate(other)
+
+    def _list_streaming(self, besides: ConnectionGuard) -> list[ConnectionGuard]:
+        self._streams = {
+            guard: result
+            for guard, result in self._streams.items()
+            if result.cursor is not None and not guard.connection.closed
+        }
+        return [guard for guard in self._streams if guard is not besides]
+
     def _may_be_undone(self, guard: ConnectionGuard) -> bool:
         return self._has_unseen_savepoints(guard) or self._has_other_savepoint(guard)
 
@@ -172,20 +201,31 @@ class SettingsSwitch:
         return any(owner is not guard and owner.shared is self._shared for owner in owners)
 
     def _read(self, guard: ConnectionGuard, names: Collection[str]) -> dict[str, str]:
-        """Return the server's values of the marker and of those names that it knows."""
-        wanted = [_MARKER, *names]
-        placeholders = _list_placeholders(self._shared.dialect, len(wanted))
-        columns = ", ".join(f"current_setting({each}, true)" for each in placeholders)
-        with _open_cursor(guard.connection, "SELECT current_setting()") as cursor:
-            cursor.execute(f"SELECT {columns}", wanted)
-            row = cursor.fetchone()
-        return {name: value for name, value in zip(wanted, row, strict=True) if value is not None}
+        return read_settings(guard.connection, [_MARKER, *names])
 
     def _set_marker(self, guard: ConnectionGuard) -> None:
         self._marker = str(next(self._markers))
         statement = f"SET LOCAL {_MARKER} = {self._marker}"
         with _open_cursor(guard.connection, statement) as cursor:
             cursor.execute(statement)
+
+
+def _note_stream(connection: Connection, *event_arguments: Any) -> None:
+    result = event_arguments[-1]
+    guard: Any = guards.get(connection)
+    options = getattr(getattr(result, "context", None), "execution_options", {})
+    if options.get("stream_results") and guard is not None and guard.settings is not None:
+        guard.shared.settings.note_stream(guard, result)
+
+
+def list_own_names(settings: LocalSettings) -> set[str]:
+    """Return the names of the settings that a transaction has made itself."""
+    return {each[1][0] for each in settings if not isinstance(each, EarlierSetting)}
+
+
+def can_choose_rows(name: str) -> bool:
+    """Return True for a setting with which an application may select a tenant."""
+    return "." in name or name in ("search_path", "role")
 
 
 def may_change_settings(summary: Summary) -> bool:
@@ -199,8 +239,17 @@ def find_tenant_settings(statement: str, parameters: Any) -> set[str]:
     found: list[object] = [*_SET.findall(text), *_SET_CONFIG.findall(text)]
     found += find_bound_names(statement, [parameters])
     written = (name.replace('"', "").lower() for name in found if isinstance(name, str))
-    names = (_SYNONYMS.get(name, name) for name in written)
-    return {name for name in names if "." in name or name in ("search_path", "role")}
+    return set(filter(can_choose_rows, (_SYNONYMS.get(name, name) for name in written)))
+
+
+def read_settings(connection: Connection, names: Sequence[str]) -> dict[str, str]:
+    """Return the server's values of those names that it knows."""
+    placeholders = _list_placeholders(connection.dialect, len(names))
+    query = "SELECT " + ", ".join(f"current_setting({each}, true)" for each in placeholders)
+    with _open_cursor(connection, query) as cursor:
+        cursor.execute(query, names)
+        row = cursor.fetchone()
+    return {name: value for name, value in zip(names, row, strict=True) if value is not None}
 
 
 def build_settings(dialect: Dialect, values: Mapping[str, str]) -> LocalSettings:

@@ -476,8 +476,8 @@ def reject_interrupted(target: object, aborted: ref[Transaction] | None) -> None
 def reject_use_in_ended_block(target: object) -> NoReturn:
     raise SessionOver(
         f"the {type(target).__name__} cannot be used in the rest of its begin() or begin_nested() "
-        "block, whose transaction ended when a transactional function returned or raised. Fix: "
-        "move the block into the function, and let the function wait for its tasks and threads"
+        "block, which has a closed transaction since a transactional function returned or raised. "
+        "Fix: move the block into the function, and let the function wait for its tasks and threads"
     )
 
 

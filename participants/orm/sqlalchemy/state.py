@@ -127,12 +127,14 @@ class RootState(AttachedState[SessionTransaction]):
         options: The execution options of its connections.
         settings: The local settings on each engine that has any.
         has_lost_settings: True if some settings could not be read. It rejects all statements.
+        retried_name: The name of the global transaction, if its abort was retryable.
         is_optional: True if the application may call `begin()` to replace it while it is unused.
     """
 
     options: ConnectionOptions | None = None
     settings: dict[Dialect, LocalSettings] | None = None
     has_lost_settings = False
+    retried_name: str | None = None
     is_optional = False
 
 
@@ -145,14 +147,12 @@ class SessionAbort:
         has_read: True if the session had a connection when it joined.
         lost_changes: The number of objects with unflushed changes from before the transaction.
         has_lost_writes: True if writes from before the transaction were rolled back with it.
-        retried_name: The transaction's name, if its abort was retryable.
     """
 
     restored: dict[InstanceState[Any], list[str]]
     has_read: bool
     lost_changes: int
     has_lost_writes: bool
-    retried_name: str | None
 
 
 def get_state(target: Session | Connection) -> SessionState | ORMConnectionState:

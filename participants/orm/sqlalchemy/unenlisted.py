@@ -18,7 +18,7 @@ from typing import Any
 from weakref import WeakKeyDictionary, ref
 
 from sqlalchemy import Connection, Engine, event
-from sqlalchemy.orm import InstanceState, InstrumentedAttribute, Session
+from sqlalchemy.orm import InstanceState, InstrumentedAttribute, Session, SessionTransaction
 
 from syncpoint.coordinator.runtime.frames import find_call_site
 from syncpoint.coordinator.transaction.context import (
@@ -39,8 +39,9 @@ from ..watched_databases import (
     is_watched,
 )
 from . import after_end, auto_enlist, enlisted_connection, sqlalchemy_compat
+from .handover import apply_inherited
 from .scope import guards
-from .state import EngineState, ORMConnectionState, SessionState
+from .state import EngineState, ORMConnectionState, RootState, SessionState
 
 _OTHER_WRITES = frozenset(("copy", "rename", "notify"))
 _PURE_FUNCTIONS = frozenset(("count", "sum", "min", "max", "avg", "cast", "coalesce", "lower"))
@@ -52,7 +53,7 @@ def listen() -> None:
     """Add permanent listeners: SQLAlchemy raises in a thread whose listeners change mid-event."""
     with _lock:
         if not event.contains(Session, "after_begin", _on_session_begin):
-            event.listen(Session, "after_begin", _on_session_begin)
+            event.listen(Session, "after_begin", _on_session_begin, insert=True)
             event.listen(Session, "after_attach", _note_change)
             # One listener on the base class covers all attributes, and leaves their lists alone.
             options = {"raw": True, "retval": True, "include_key": True}
@@ -172,8 +173,12 @@ def _match(
     return next(by_url, same[0] if same else None)
 
 
-def _on_session_begin(session: Session, *_: object) -> None:
+def _on_session_begin(
+    session: Session, transaction: SessionTransaction, connection: Connection
+) -> None:
     """Observe the deletion of a loaded object too, for which SQLAlchemy has no event."""
+    if RootState.of(transaction).settings:  # before a listener that selects another tenant
+        apply_inherited(transaction, connection)
     if watched_databases.entries or auto_enlist.dialects:
         sqlalchemy_compat.call_before_delete(session, _note_change)
     _note_use(session)

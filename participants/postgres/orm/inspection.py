@@ -24,7 +24,7 @@ from psycopg.pq import TransactionStatus
 
 from syncpoint.coordinator.errors import ConfigurationError
 
-from ...orm.interface import Statement, open_transaction_error
+from ...orm.interface import EarlierSetting, Statement, open_transaction_error
 from ...sql_scanner import strip_comments
 from ..connection.dsn import PostgresDSN
 from ..sql.time_limits import IS_LIMIT_LOCK
@@ -112,7 +112,8 @@ def end_read_transaction(
     if _get_status(connection) == TransactionStatus.IDLE:
         return []
     built_in = _check_server_state(connection)
-    custom = _check_statements(connection, history) | _find_policy_settings(connection)
+    named = _check_statements(connection, history)
+    custom = set(filter(_CUSTOM_NAME.fullmatch, named)) | _find_policy_settings(connection)
     before = _read_settings(connection, [*sorted(custom), *built_in])
     if commits:
         connection.commit()
@@ -132,7 +133,12 @@ def end_read_transaction(
             _query(connection, _SET_LOCAL, *setting)
         fix = "Set that after enlist(), or enlist a Session, which keeps its settings"
         raise open_transaction_error(f"has set {', '.join(ended)}", fix)
-    return [(_adapt(connection, _SET_LOCAL), setting) for setting in settings]
+    own = {name.lower() for name in (*ended, *named)}
+    query = _adapt(connection, _SET_LOCAL)
+    return [
+        (query, setting) if setting[0].lower() in own else EarlierSetting(query, setting)
+        for setting in settings
+    ]
 
 
 def is_in_transaction(connection: Any) -> bool:
@@ -217,7 +223,7 @@ def _check_server_state(connection: Any) -> list[str]:
 
 
 def _check_statements(connection: Any, history: Sequence[Statement] | None) -> set[str]:
-    """Reject effects that the server does not report, and return the custom settings' names."""
+    """Reject effects that the server does not report, and return the names that are set."""
     if history is None:
         fix = "Call commit() before enlist(), or enlist before its first statement"
         raise open_transaction_error("has run statements that were not recorded", fix)
@@ -231,7 +237,7 @@ def _check_statements(connection: Any, history: Sequence[Statement] | None) -> s
                 raise open_transaction_error(effect, _MOVE_AFTER_ENLIST)
         names.update(name.replace('"', "") for name in _SET.findall(source))
         names.update(_SET_CONFIG.findall(source))
-    return set(filter(_CUSTOM_NAME.fullmatch, names))
+    return names
 
 
 def _find_policy_settings(connection: Any) -> set[str]:

@@ -143,9 +143,16 @@ async def test_retry_without_the_writes_from_before_the_call_aborts(make):
 
 
 @pytest.mark.parametrize(
-    ("error", "next_name"), [(Declined(), "pay"), (TransactionAborted("", retryable=True), "audit")]
+    ("error", "next_name", "rolls_back"),
+    [
+        (Declined(), "pay", False),
+        (TransactionAborted("try again", retryable=True), "audit", False),
+        (TransactionAborted("try again", retryable=True), "pay", True),
+    ],
 )
-async def test_call_that_is_no_retry_continues_without_discarded_changes(make, error, next_name):
+async def test_call_that_is_no_retry_continues_without_discarded_changes(
+    make, error, next_name, rolls_back
+):
     app = await make(auto_enlist="strict")
 
     def fail(session):
@@ -161,6 +168,8 @@ async def test_call_that_is_no_retry_continues_without_discarded_changes(make, e
             session.add(Note(id=1))
             with pytest.raises(type(error)):
                 app.call(partial(fail, session), name="pay")
+            if rolls_back:
+                session.rollback()
             app.call(partial(record, session), name=next_name)
 
     await app.outside(request)

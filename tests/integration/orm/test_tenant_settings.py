@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
 
@@ -399,3 +399,123 @@ async def test_one_sessions_tenant_costs_no_statement_after_the_first(app, monke
 
     await serve(app, lambda session: app.call(partial(endpoint, session)), "ash")
     assert read_tenants(app) == ["birch", "birch"]
+
+
+@on_postgres
+async def test_tenant_that_a_session_selected_in_the_call_outlasts_its_commit(app):
+    def endpoint():
+        with app.sessions() as first, app.sessions() as second:
+            for session, tenant in (first, "ash"), (second, "birch"):
+                select_tenant(session, tenant)
+                session.commit()
+            write(first, 1)
+            first.commit()
+
+    await app.run(endpoint)
+    assert read_tenants(app) == ["ash"]
+
+
+@on_postgres
+async def test_listener_replaces_the_tenant_that_outlasted_a_call(app):
+    tenants = ["ash"]
+    event.listen(app.sessions, "after_begin", lambda _, __, each: select_tenant(each, tenants[-1]))
+
+    def request():
+        with app.sessions() as session:
+            count(session)
+            app.call(lambda: count(session), attempts=1)
+            tenants.append("birch")
+            write(session, 1)
+            session.commit()
+
+    await app.outside(request)
+    assert read_tenants(app) == ["birch"]
+
+
+@on_postgres
+@pytest.mark.parametrize("is_in_block", [False, True])
+async def test_tenant_that_outlasts_a_call_is_the_one_that_the_call_left(app, is_in_block):
+    def request():
+        with app.sessions() as session, session.begin() if is_in_block else nullcontext():
+            select_tenant(session, "ash")
+            app.call(partial(select_tenant, session, "birch"), attempts=1)
+            app.call(lambda: (write(session, 1), session.commit()), attempts=1)
+
+    await app.outside(request)
+    assert read_tenants(app) == ["birch"]
+
+
+@on_postgres
+async def test_setting_from_the_pool_does_not_replace_a_tenant_of_the_call(app):
+    app.query("CREATE POLICY own ON note USING (body = current_setting('app.tenant', true))")
+
+    def endpoint(session):
+        count(session)
+        with app.engine.begin() as helper:
+            select_tenant(helper, "birch")
+        write(session, 1)
+        session.commit()
+
+    def request(session):
+        session.commit()  # the connection keeps an empty value
+        count(session)
+        app.call(lambda: count(session), attempts=1)
+        assert not session.in_transaction()
+        count(session)
+        app.call(partial(endpoint, session), attempts=1)
+
+    await serve(app, request, "ash")
+    assert read_tenants(app) == ["birch"]
+
+
+@on_postgres
+async def test_streamed_result_keeps_its_tenant_while_another_session_writes(app):
+    query = text("SELECT current_setting('app.tenant') FROM generate_series(1, 5)")
+    stream = query.execution_options(yield_per=1)
+    seen = []
+
+    def endpoint(first, second):
+        for key, tenant in enumerate(first.scalars(stream)):
+            seen.append(tenant)
+            write(second, key)
+        with first.execute(stream), pytest.raises(TransactionError, match="cannot stream"):
+            second.execute(stream)
+        raise Declined
+
+    with pytest.raises(Declined):
+        await serve(app, lambda *both: app.call(partial(endpoint, *both)), "ash", "birch")
+    assert seen == ["ash"] * 5
+
+
+@on_postgres
+async def test_closed_session_leaves_the_tenant_of_the_callers_connection(app):
+    def request():
+        with app.engine.connect() as connection:
+            select_tenant(connection, "ash")
+            session = Session(connection)
+            count(session)
+            app.call(partial(FIRST_ATTEMPTS["close"], session), attempts=1)
+            write(connection, 1)
+            connection.commit()
+
+    await app.outside(request)
+    assert read_tenants(app) == ["ash"]
+
+
+@on_postgres
+async def test_session_without_a_tenant_stays_usable_after_an_abort(app):
+    def fail(session):
+        join_without_statement(session)
+        raise Declined
+
+    def request():
+        with app.sessions() as session:
+            session.execute(text("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"))
+            session.execute(text("SET LOCAL lock_timeout = '1min'"))
+            with pytest.raises(Declined):
+                app.call(partial(fail, session), attempts=1)
+            write(session, 1)
+            session.commit()
+
+    await app.outside(request)
+    assert app.stored == [1]
