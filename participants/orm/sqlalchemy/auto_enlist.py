@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Any, cast
-from weakref import WeakMethod, WeakSet
+from weakref import WeakMethod, WeakSet, ref
 
 from sqlalchemy import Connection, Dialect, Engine, Pool, Result, event
 from sqlalchemy.exc import DBAPIError
@@ -63,7 +63,9 @@ from .handover import (
     allows_sharing,
     end_optional_transaction,
     find_conflicting_settings,
+    find_inherited_settings,
     hand_over_connection,
+    resume_session,
 )
 from .local_settings import apply_settings
 from .participant_pool import get_own_pool
@@ -421,6 +423,7 @@ def _join_earlier_connection(
     reject_autocommit(is_autocommit(connection))
     state = ORMConnectionState.of(connection)
     checkpoint: SessionCheckpoint | None = state.checkpoint
+    session = state.session() if state.session else None
     with scope.lock_handover():
         settings = hand_over_connection(connection, database, keeps_settings=bool(checkpoint))
     options = connection.get_execution_options()
@@ -429,6 +432,8 @@ def _join_earlier_connection(
         if checkpoint is not None:
             checkpoint.save_settings(connection, settings)
             scope.release_at_end(checkpoint.resume, connection)
+        elif session is not None:
+            scope.release_at_end(resume_session, session, connection)
         name = database.participant.name
         if held_for and (own := find_conflicting_settings(connection, held_for, settings, name)):
             state.path_and_role = own
@@ -453,6 +458,9 @@ def _join_earlier_connection(
         raise
     state.checkpoint = None
     guard.session = None if checkpoint is None else checkpoint.session
+    if not settings and session is not None and session.bind is connection:  # as in a retry
+        settings = find_inherited_settings(session, connection.dialect)
+        guard.session = session if settings else guard.session
     guard.inherit_settings(settings or state.path_and_role)
     if not held_for:
         guard.activate_settings()
@@ -622,6 +630,8 @@ def _on_session_begin(
     if EngineState.of(connection.dialect).participants:
         if (joined := join_connection(connection)) is not None:
             joined.session = session
+        else:
+            ORMConnectionState.of(connection).session = ref(session)
         if session.join_transaction_mode == "create_savepoint":
             _request_savepoint(session, connection, joined)
         if find_reader(connection.dialect) is not None:

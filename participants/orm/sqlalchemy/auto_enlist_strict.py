@@ -13,7 +13,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Literal, NoReturn
+from typing import Any, NoReturn
 from weakref import WeakSet
 
 from sqlalchemy import Connection, Result
@@ -37,7 +37,7 @@ from .expiry import (
     refresh_kept,
     restore_values,
 )
-from .handover import SessionCheckpoint
+from .handover import SessionCheckpoint, has_recorded_write
 from .scope import EnlistMode, Scope, guards
 from .shared_connection import end_locally, refuse
 
@@ -206,14 +206,8 @@ class AutoSessionGuard(SessionGuard):
             if self._is_about_to_flush:
                 self._abort_interrupted_flush()
             self._check_rollback()
-            self._save_unjoined_settings("rollback")
         finally:
             end_locally(partial(SessionTransaction.rollback, root, **options))
-
-    def _save_unjoined_settings(self, ending: Literal["commit", "rollback", "close"]) -> None:
-        if self._scope.has_earlier_connections:
-            with self._scope.lock_handover():
-                self.checkpoint.save_unjoined_settings(ending)
 
     @property
     def _is_about_to_flush(self) -> bool:
@@ -240,7 +234,6 @@ class AutoSessionGuard(SessionGuard):
             for guard in self._list_connection_guards():
                 if not guard.handle.is_undone_by_close:
                     guard.handle.forget_work()
-            self._save_unjoined_settings("close")
         finally:
             close()
 
@@ -296,6 +289,9 @@ class AutoSessionGuard(SessionGuard):
     def _prepare_root(self) -> None:
         session = self.session
         if not self._commits_on_return:
+            for connection in sqlalchemy_compat.list_session_connections(session):
+                if connection not in guards and has_recorded_write(connection):
+                    self._join(connection)  # raises, or the session's end would commit that write
             self._is_abandoned = True
             self._has_discarded = self.has_unflushed_changes
             discard_changes(session)  # the connections' guards abort if there are flushed ones
@@ -330,10 +326,7 @@ class AutoSessionGuard(SessionGuard):
         session = self.session
         announces = self._ended and not session.in_transaction()
         try:
-            try:
-                self._save_unjoined_settings("rollback")
-            finally:
-                Session.rollback(session)
+            Session.rollback(session)
             if announces:
                 session.dispatch.after_rollback(session)
         except InvalidRequestError as error:
@@ -348,8 +341,6 @@ class AutoSessionGuard(SessionGuard):
 
     def _apply_commit(self) -> None:
         session = self.session
-        if self._scope.has_earlier_connections and self._keeps_settings:
-            self._save_unjoined_settings("commit")
         if self._is_abandoned:
             self._unannounced.append(self._root)
             commit = partial(super()._apply_outcome, is_committed=True)

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 from contextvars import ContextVar
 from functools import cache, partial
-from typing import Any, Literal, NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn
 from weakref import ref
 
 from sqlalchemy import Connection, Dialect, Engine, inspect
@@ -125,6 +125,7 @@ class SessionCheckpoint:
             `enlist`. This transaction aborts too.
     """
 
+    _has_left = False
     _has_lost_settings = False
     _has_lost_tenant = False
     _has_lost_writes = False
@@ -214,13 +215,7 @@ class SessionCheckpoint:
 
         That happens when the connection joins another global transaction, under `requires_new`.
         """
-        if (
-            self.session in guards
-            and connection in sqlalchemy_compat.list_session_connections(self.session)
-            and not (connection.closed or connection.invalidated or connection.in_transaction())
-            and not sqlalchemy_compat.is_in_block(connection)
-        ):
-            sqlalchemy_compat.begin_again(self.session, connection)
+        if self.session in guards and resume_session(self.session, connection):
             ORMConnectionState.of(connection).checkpoint = self
             self.provide_settings(connection)
 
@@ -241,35 +236,27 @@ class SessionCheckpoint:
             if is_unreadable and other.dialect.driver == connection.dialect.driver:
                 self.settings[other.dialect] = settings
 
-    def save_unjoined_settings(self, ending: Literal["commit", "rollback", "close"]) -> None:
-        """Save the settings of the connections that have not joined, before the session ends."""
-        for connection in sqlalchemy_compat.list_session_connections(self.session):
-            state = ORMConnectionState.of(connection)
-            if state.checkpoint is not self or state.participant is None or connection in guards:
-                continue
-            texts = [text for text, _ in (state.history and state.history.statements) or ()]
-            summaries = [scan(text, connection.dialect.name) for text in texts]
-            # The session may leave the transaction of the application's own connection open.
-            may_continue = connection is self.session.bind and ending != "rollback"
-            if not may_continue:
-                self._has_lost_writes |= any(each.effect is Effect.WRITES for each in summaries)
-            if connection.dialect.name != "postgresql":  # settings do not end with a transaction
-                continue
-            are_lost = connection.invalidated
-            try:
-                database = state.participant._sql_database()
-                commits = may_continue or ending == "commit"
-                settings = hand_over_connection(
-                    connection, database, keeps_settings=True, commits=commits
-                )
-                if settings:
-                    self.save_settings(connection, settings, is_used=False)
-                if may_continue:
-                    apply_settings(connection, settings)
-            except (ConfigurationError, DBAPIError):  # it has done more than read, or is lost
-                are_lost = True
-            if are_lost and connection.dialect not in self.settings:
-                self._note_lost_settings(texts)
+    def save_unjoined(self, connection: Connection, *, commits: bool) -> None:
+        """Save the state of a connection that has not joined, before its transaction ends."""
+        participant = ORMConnectionState.of(connection).participant
+        if self._has_left or participant is None or connection in guards:
+            return
+        self._has_lost_writes |= not commits and has_recorded_write(connection)
+        if connection.dialect.name != "postgresql":  # settings do not end with a transaction
+            return
+        statements = _list_statements(connection)
+        are_lost = connection.invalidated
+        try:
+            database = participant._sql_database()
+            settings = hand_over_connection(
+                connection, database, keeps_settings=True, commits=commits
+            )
+            if settings:
+                self.save_settings(connection, settings, is_used=False)
+        except (ConfigurationError, DBAPIError):  # it has done more than read, or is lost
+            are_lost = True
+        if are_lost and connection.dialect not in self.settings:
+            self._note_lost_settings(statements)
 
     def _note_lost_settings(self, statements: list[str]) -> None:
         for statement in statements:
@@ -330,6 +317,7 @@ class SessionCheckpoint:
         The settings outlast a commit with `keeps_settings`, for the rest of a `begin()` block, and
         for the rest of a surrounding transaction, which may yet be retried.
         """
+        self._has_left = True
         self._resume_block()
         if not is_committed:
             self._restore()
@@ -458,6 +446,41 @@ class SessionHandover(SessionCheckpoint):
         self._save_objects()
         self.session.rollback()
         self.leave(is_committed=False)
+
+
+def has_recorded_write(connection: Connection) -> bool:
+    """Return True if a statement of the connection's open transaction has evidently written."""
+    dialect = connection.dialect.name
+    return any(scan(each, dialect).effect is Effect.WRITES for each in _list_statements(connection))
+
+
+def _list_statements(connection: Connection) -> list[str]:
+    history = ORMConnectionState.of(connection).history
+    return [statement for statement, _ in (history and history.statements) or ()]
+
+
+def find_inherited_settings(session: Session, dialect: Dialect) -> LocalSettings:
+    """Return the settings that the session's transaction has yet to apply on an engine."""
+    root = session.get_transaction()
+    if root is None or any(
+        each.dialect is dialect for each in sqlalchemy_compat.list_connections(root)
+    ):
+        return ()
+    return (RootState.of(root).settings or {}).get(dialect, ())
+
+
+def resume_session(session: Session, connection: Connection) -> bool:
+    """Continue a session's transaction, and return True, if only its connection's has ended."""
+    if (
+        connection not in sqlalchemy_compat.list_session_connections(session)
+        or connection.closed
+        or connection.invalidated
+        or connection.in_transaction()
+        or sqlalchemy_compat.is_in_block(connection)
+    ):
+        return False
+    sqlalchemy_compat.begin_again(session, connection)
+    return True
 
 
 def _reject(transaction: Transaction, message: str) -> NoReturn:

@@ -62,8 +62,8 @@ def listen() -> None:
             event.listen(InstrumentedAttribute, "remove", _on_remove, **options)
             event.listen(Engine, "before_cursor_execute", _before_execute)
             event.listen(Engine, "after_cursor_execute", _after_execute)
-            event.listen(Engine, "commit", _on_end)
-            event.listen(Engine, "rollback", _on_end)
+            event.listen(Engine, "commit", _on_commit)
+            event.listen(Engine, "rollback", _on_rollback)
             event.listen(Engine, "begin", _on_begin, insert=True)
     enlisted_connection.listen()
 
@@ -74,8 +74,18 @@ def _on_begin(connection: Connection) -> None:
         ORMConnectionState.of(connection).history = StatementHistory()
 
 
-def _on_end(connection: Connection) -> None:
-    ORMConnectionState.of(connection).history = None
+def _on_commit(connection: Connection) -> None:
+    state = ORMConnectionState.of(connection)
+    if state.checkpoint is not None:
+        state.checkpoint.save_unjoined(connection, commits=True)
+    state.history = None
+
+
+def _on_rollback(connection: Connection) -> None:
+    state = ORMConnectionState.of(connection)
+    if state.checkpoint is not None:
+        state.checkpoint.save_unjoined(connection, commits=False)
+    state.history = None
 
 
 def _before_execute(

@@ -142,6 +142,33 @@ async def test_retry_without_the_writes_from_before_the_call_aborts(make):
     assert app.stored == []
 
 
+async def test_call_does_not_commit_a_write_from_before_it(make):
+    app = await make(auto_enlist="strict")
+
+    def request():
+        with app.sessions() as session:
+            session.execute(insert(Note), {"id": 1})
+            app.call(partial(session.add, Note(id=2)), attempts=1)
+
+    with pytest.raises(ConfigurationError, match="open transaction"):
+        await app.outside(request)
+    assert app.stored == []
+
+
+async def test_session_continues_after_a_call_has_used_only_its_connection(make):
+    app = await make(auto_enlist="strict")
+
+    def request():
+        with app.sessions() as session:
+            count(session)
+            app.call(partial(count, session.connection()), attempts=1)
+            session.add(Note(id=1))
+            session.commit()
+
+    await app.outside(request)
+    assert app.stored == [1]
+
+
 @pytest.mark.parametrize(
     ("error", "next_name", "rolls_back"),
     [

@@ -93,6 +93,20 @@ async def test_retry_keeps_the_tenant_of_a_connection_that_had_not_joined(app, f
     assert await app.serve(endpoint, ["ash", "birch"]) == ["ash", "birch"]
 
 
+async def test_retry_keeps_the_tenant_after_a_failed_flush_on_the_other_database(app):
+    failures = [TransactionAborted("try again", retryable=True)]
+
+    def endpoint(session, _):
+        if failures:
+            session.add(Note(id=1, body="too long for the column of a note"))
+            with pytest.raises(DBAPIError):
+                session.flush()
+            raise failures.pop()
+        return app.read_tenants(session)
+
+    assert await app.serve(endpoint, ["ash", "birch"]) == ["ash", "birch"]
+
+
 async def test_engine_that_is_no_participant_keeps_the_tenant_in_a_retry(app):
     replica = (create_async_engine if app.is_async else create_engine)(app.engine.url)
     app.engines.append(getattr(replica, "sync_engine", replica))

@@ -503,6 +503,23 @@ async def test_closed_session_leaves_the_tenant_of_the_callers_connection(app):
 
 
 @on_postgres
+async def test_callers_connection_has_its_sessions_tenant_in_a_retry(app):
+    def store(session, connection):
+        join_without_statement(session)
+        write(connection, 1)
+        connection.commit()
+
+    def request():
+        with app.engine.connect() as connection, Session(connection) as session:
+            select_tenant(session, "ash")
+            endpoint = failing_once(app, session.connection, partial(store, session, connection))
+            app.call(endpoint, attempts=2)
+
+    await app.outside(request)
+    assert read_tenants(app)[0] == "ash"
+
+
+@on_postgres
 async def test_session_without_a_tenant_stays_usable_after_an_abort(app):
     def fail(session):
         join_without_statement(session)
