@@ -60,13 +60,12 @@ from .enlisted_session import SessionGuard
 from .expiry import expire_unmodified, kept
 from .handover import (
     SessionCheckpoint,
-    allows_sharing,
     end_optional_transaction,
-    find_conflicting_settings,
     find_inherited_settings,
     hand_over_connection,
     resume_session,
 )
+from .held_connection import allows_sharing, find_conflicting_settings
 from .local_settings import apply_settings
 from .participant_pool import get_own_pool
 from .scope import (

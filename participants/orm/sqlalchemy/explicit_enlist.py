@@ -56,9 +56,8 @@ from .expiry import expire_deferred
 from .handover import (
     SessionHandover,
     hand_over_connection,
-    is_defined_in,
-    is_for_outbox,
 )
+from .held_connection import is_defined_in, is_for_outbox
 from .local_settings import apply_settings
 from .participant_pool import ParticipantPool, get_own_pool
 from .scope import AUTOMATIC, Scope, SessionOver, find_guard, get_scope, reject_twophase

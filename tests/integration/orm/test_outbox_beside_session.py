@@ -23,7 +23,7 @@ from sqlalchemy.util import await_only, greenlet_spawn
 from syncpoint import Coordinator, TransactionAborted
 from syncpoint.kafka import Kafka
 from syncpoint.participants.kafka.outbox_table import CREATE
-from syncpoint.participants.orm.sqlalchemy import handover
+from syncpoint.participants.orm.sqlalchemy import held_connection
 from tests.integration.orm import notes_app
 from tests.integration.orm.notes_app import App, Note, count, on
 
@@ -109,7 +109,7 @@ async def make(database, driver, second_database):
         await shop.coordinator.open()
         return shop
 
-    handover._warn_of_two_outboxes.cache_clear()
+    held_connection._warn_of_two_outboxes.cache_clear()
     with socket.socket() as brokers:  # an outbox does not need them
         brokers.bind(("127.0.0.1", 0))
         yield make
