@@ -1,0 +1,18 @@
+"""Generate small user programs, run them on real servers, and compare the results with a model.
+
+    python -m tests.integration.programs --programs 5000 --seed 7
+
+| module                                   | job                                                  |
+|------------------------------------------|------------------------------------------------------|
+| `syntax`, `configuration`                | a program's tree, and the setup on which it runs     |
+| `grammar`, `printer`                     | generate a tree from a seed, and print it as Python  |
+| `schedule`                               | orders the steps of a program's tasks                |
+| `model`, `effects`, `tenants`, `errors`  | the results that the manual allows                   |
+| `world`, `databases`, `stacks`, `hosts`  | run a program, and collect its rows and leaks        |
+| `shrinker`, `worker`                     | reduce a disagreement to a runnable file             |
+| `campaign`, `servers`                    | run a range of seeds in several processes            |
+
+To add a statement, give it a class in `syntax`, a method and a weight in `grammar`, a case in
+`printer`, and a method of `model.Frame`. A new variant of a statement needs only a field with a
+default, which the shrinker then tries. Any change to the grammar changes the programs of all seeds.
+"""

@@ -1,0 +1,103 @@
+"""The stacks and settings on which programs run. The seeds of one block share a configuration."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass
+
+BLOCK = 100
+
+ROTATION = (
+    ("sqlalchemy-asyncpg", "strict"),
+    ("sqlalchemy-psycopg2", "strict"),
+    ("sqlalchemy-psycopg", False),
+    ("django", False),
+    ("sqlalchemy-psycopg", "strict"),
+    ("sqlalchemy-psycopg-sync", True),
+    ("psycopg", False),
+    ("sqlalchemy-psycopg-sync", "strict"),
+    ("sqlalchemy-asyncpg", True),
+    ("sqlalchemy-psycopg2", False),
+    ("sqlalchemy-asyncpg", "strict"),
+    ("psycopg-sync", False),
+    ("sqlalchemy-psycopg", True),
+    ("sqlalchemy-psycopg2", "strict"),
+    ("sqlalchemy-asyncpg", False),
+    ("django", False),
+    ("sqlalchemy-psycopg", "strict"),
+    ("sqlalchemy-psycopg2", True),
+    ("sqlalchemy-psycopg-sync", False),
+)
+"""The stack and the `auto_enlist` of successive blocks."""
+
+LAYOUTS = ("one", "two", "mysql", "own-log", "one", "mixed", "two")
+"""The layouts of successive blocks. Its length and that of `ROTATION` have no common factor."""
+
+BROKER_PERIOD = 9
+"""Only one block in so many has Kafka handlers, which are expensive."""
+
+
+@dataclass(frozen=True)
+class Configuration:
+    """A stack, its databases `a` and `b`, and the options of Syncpoint.
+
+    Attributes:
+        layout: In `one`, there is only `a`, which cannot prepare. `mixed` adds a `b` that can.
+            In `two` both can, and in `mysql` the second is MySQL. The log is in `a`, except in
+            `own-log`, which is otherwise like `two`.
+        ordered: The option of the outbox, which is in `a`.
+    """
+
+    stack: str
+    layout: str
+    auto_enlist: bool | str = False
+    own_tasks: bool = True
+    ordered: bool = False
+    has_broker: bool = False
+
+    @property
+    def is_sync(self):
+        return self.stack.endswith(("sync", "django", "psycopg2"))
+
+    @property
+    def is_django(self):
+        return self.stack == "django"
+
+    @property
+    def has_engine(self):
+        return self.stack.startswith("sqlalchemy")
+
+    @property
+    def databases(self):
+        return "a" if self.layout == "one" else "ab"
+
+    def is_mysql(self, db):
+        return db == "b" and self.layout == "mysql"
+
+    def can_prepare(self, db):
+        return db == "b" or self.layout not in ("one", "mixed")
+
+    def has_connection(self, db):
+        """Return False if `connection()` would mix two drivers on one database."""
+        return self.is_mysql(db) or not self.stack.endswith(("asyncpg", "psycopg2"))
+
+
+def configure(seed):
+    """Return the configuration of a seed's block."""
+    block = seed // BLOCK
+    chooser = random.Random(f"block {block}")
+    stack, auto_enlist = ROTATION[block % len(ROTATION)]
+    return Configuration(
+        stack,
+        LAYOUTS[block % len(LAYOUTS)],
+        auto_enlist,
+        own_tasks=chooser.random() < 0.7,
+        ordered=chooser.random() < 0.5,
+        has_broker=block % BROKER_PERIOD == BROKER_PERIOD - 1,
+    )
+
+
+def split_into_blocks(seeds):
+    """Return the parts of a range of seeds that each have one configuration."""
+    starts = range(seeds.start - seeds.start % BLOCK, seeds.stop, BLOCK)
+    return [range(max(start, seeds.start), min(start + BLOCK, seeds.stop)) for start in starts]

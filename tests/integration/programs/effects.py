@@ -1,0 +1,180 @@
+"""The model's records of a run, and their comparison with the stored data."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+from enum import Enum, StrEnum
+
+from .syntax import CONNECTION, ORM, PROVIDED
+
+
+class State(Enum):
+    PENDING = "not yet flushed"
+    SENT = "sent, but its session has not committed it"
+    KEPT = "stored if its transaction commits"
+    DROPPED = "not stored"
+
+
+class Undecided(StrEnum):
+    """The only reasons for which the model accepts work whether or not it is stored."""
+
+    CANCELLED = "a task was cancelled during the statement or the commit"
+    OUTLIVED = "a task outlived the transactional function"
+    OTHER_TASK = "a savepoint was rolled back while another task used its connection"
+    FAILED_SESSION = "an unplanned error interrupted a session with uncommitted changes"
+    UNCOMMITTED_LISTENER = "a session with an after_commit listener never called commit()"
+
+
+@dataclass(frozen=True)
+class Disagreement:
+    """A result that the manual does not allow. The circumstances tell different faults apart."""
+
+    kind: str
+    circumstances: frozenset = frozenset()
+    detail: str = field(default="", compare=False)
+
+    def __str__(self):
+        circumstances = ", ".join(sorted(self.circumstances))
+        return f"{self.kind} ({circumstances})" if circumstances else self.kind
+
+    def covers(self, other):
+        """Return True if this may be the other one without its irrelevant circumstances."""
+        return self.kind == other.kind and self.circumstances <= other.circumstances
+
+
+@dataclass(eq=False)
+class Transaction:
+    """One attempt of a global transaction, one call to a service, or the work outside of any.
+
+    Attributes:
+        real: The transaction that `current()` returned.
+        caller: For a call to a service, the caller's transaction.
+        must_abort: The reason why it may not commit, if there is one.
+        exit: `returned` or `raised`, once its function has ended.
+        runs: The number of times that its function ran, which is once for each record of a batch.
+        handles: The sessions and connections that have joined it.
+        writers: The tasks that have written in it.
+    """
+
+    real: object = None
+    caller: Transaction | None = None
+    committed: bool = False
+    has_ended: bool = False
+    must_abort: str = ""
+    exit: str = ""
+    runs: int = 0
+    joined_functions: int = 0
+    open_savepoints: int = 0
+    handles: set = field(default_factory=set)
+    writers: set = field(default_factory=set)
+
+    @property
+    def is_stored(self):
+        return self.committed and (self.caller is None or self.caller.is_stored)
+
+
+@dataclass(eq=False)
+class Handle:
+    """A session, a connection, or Django's ORM.
+
+    Attributes:
+        owner: For the connection to which a session is bound, that session.
+        in_block: True while its `begin()` block is open.
+        is_broken: True after a failed flush, so that SQLAlchemy may reject its further use.
+        history: Circumstances that may have affected its tenant.
+    """
+
+    via: str
+    dbs: str
+    owner: Handle | None = None
+    in_block: bool = False
+    is_broken: bool = False
+    enlisted_in: Transaction | None = None
+    effects: list = field(default_factory=list)
+    history: set = field(default_factory=set)
+
+    @property
+    def is_own(self):
+        return self.via not in PROVIDED
+
+    @property
+    def is_sqlalchemy(self):
+        return self.via not in (CONNECTION, ORM)
+
+    def list_effects(self, *states):
+        return [effect for effect in self.effects if effect.state in states]
+
+
+@dataclass(eq=False)
+class Effect:
+    """One execution of a statement that stores a row, a record, a saga or an event, or calls back.
+
+    Attributes:
+        frame: The place that sent it, or that created it if it is still pending.
+        details: The allowed tenants of a row, or the header of a record. None allows any.
+        is_finished: True once its statement has returned or raised.
+        may_commit_alone: True if it may be stored although its transaction has aborted.
+        is_owed: True if it preceded the call and an abort has discarded it. No retry may commit.
+    """
+
+    kind: str
+    tag: str
+    frame: object
+    state: State
+    handle: Handle | None = None
+    db: str = ""
+    details: set | None = None
+    undecided: Undecided | None = None
+    is_finished: bool = False
+    may_commit_alone: bool = False
+    is_owed: bool = False
+    circumstances: set = field(default_factory=set)
+    tenant_circumstances: set = field(default_factory=set)
+
+    def leave_undecided(self, reason):
+        self.undecided = self.undecided or reason
+
+    def drop(self):
+        self.state = State.DROPPED
+
+    def expect(self):
+        """Return whether it must be stored, or the reason why that is undecided."""
+        if self.frame.transaction.is_stored:
+            return self.undecided or self.state is State.KEPT
+        return self.undecided if self.may_commit_alone else False
+
+
+def compare(effects, stored):
+    """Return the disagreements with `stored`, a list of each item's tag, database and detail."""
+    counts = Counter(tag for tag, _, _ in stored)
+    found = {tag: (db, detail) for tag, db, detail in stored}
+    disagreements = []
+
+    def report(kind, circumstances, detail):
+        disagreements.append(Disagreement(kind, frozenset(circumstances), detail))
+
+    for effect in effects:
+        tag, kind, expected = effect.tag, effect.kind, effect.expect()
+        count = counts.pop(tag, 0)
+        if count == 0:
+            if expected is True:
+                report(f"missing {kind}", effect.circumstances, f"{tag} must be stored")
+            continue
+        db, detail = found[tag]
+        if expected is False:
+            report(f"extra {kind}", effect.circumstances, f"{tag} must not be stored")
+        elif count > 1:
+            report(f"repeated {kind}", effect.circumstances, f"{tag} is stored {count} times")
+        elif kind == "row" and db != effect.db:
+            report("wrong database", effect.circumstances, f"{tag} is stored in {db}")
+        elif effect.details is not None and detail not in effect.details:
+            text = f"{tag} has {detail!r}, but must have one of {sorted(effect.details)}"
+            report(
+                "wrong tenant" if kind == "row" else "wrong header",
+                effect.tenant_circumstances,
+                text,
+            )
+    for tag in counts:
+        report("unknown item", (), f"{tag} is stored, but no statement of this run wrote it")
+    return disagreements

@@ -1,0 +1,419 @@
+"""Generate a program from a seed.
+
+Each program uses only a few features, so that their combinations are frequent and no other feature
+hides their result (Groce et al., "Swarm Testing", 2012).
+"""
+
+from __future__ import annotations
+
+import itertools
+import random
+from dataclasses import dataclass, replace
+
+from . import syntax
+from .configuration import configure
+from .syntax import CONNECTION, ORM, PROVIDED, SESSION
+
+STATEMENTS = {
+    "session": 5,
+    "guarded_savepoint": 5,
+    "tasks": 5,
+    "commit": 4,
+    "savepoint": 2,
+    "send": 2,
+    "call": 2,
+    "requires_new": 3,
+    "before_commit": 2,
+    "listener": 1,
+    "after_commit": 1,
+    "failure": 2,
+    "catch": 1.5,
+    "rollback": 1,
+    "recovery": 1,
+    "flush": 1,
+    "read": 1,
+    "set_tenant": 1,
+    "service": 1,
+    "enqueue": 0.7,
+    "notify": 0.3,
+}
+"""The weight of each feature that is a statement. `Generator.make_<feature>` generates it."""
+
+TRAITS = {
+    "tenant": 0.4,  # the request selects a tenant before the call
+    "early_change": 0.15,  # the request changes an object before the call
+    "retry": 0.35,
+    "begin": 0.25,  # sessions have `begin()` blocks
+    "second_session": 0.1,  # the request has two sessions
+    "second_call": 0.1,
+    "key": 0.07,
+    "host": 0.07,
+}
+"""The probability of each feature that shapes the request or its calls."""
+
+MAX_DEPTH = 4
+MAX_STATEMENTS = 30
+PROPAGATIONS = (*["required"] * 4, "supports", "not_supported", "mandatory", "never")
+JOINING = ("required", "supports", "mandatory")
+
+
+@dataclass(frozen=True)
+class Scope:
+    """The place for which a statement is generated.
+
+    Attributes:
+        is_active: True in a global transaction.
+        sessions: The `Open` statements whose variables it may use.
+        reserved: Those that only a `requires_new` function may use.
+        held: The variables that are in a block, and so must neither commit nor roll back.
+        place: `body`, or within a `task`, a `callback` or a `service`.
+    """
+
+    is_active: bool = False
+    sessions: tuple = ()
+    reserved: tuple = ()
+    held: tuple = ()
+    place: str = "body"
+    depth: int = 0
+
+
+class Generator:
+    """The random choices for one program. A `make_` method returns no statement if none fits."""
+
+    def __init__(self, seed, configuration):
+        self.random = random.Random(seed)
+        self.configuration = configuration
+        self.numbers = itertools.count(1)
+        count = self.random.randint(2, 4)
+        self.features = self.random.choices(list(STATEMENTS), list(STATEMENTS.values()), k=count)
+        self.traits = {trait for trait, share in TRAITS.items() if self.chance(share)}
+        self.request_sessions = set()
+
+    def chance(self, probability):
+        return self.random.random() < probability
+
+    def new(self, kind, *values, body=None, **options):
+        if body is not None:
+            options["body"] = tuple(body)
+        return kind(next(self.numbers), *values, **options)
+
+    def choose_database(self):
+        return self.random.choice("a" + self.configuration.databases)
+
+    def choose_access(self, scope, accepts=lambda via, db: True):
+        """Return a way to a database and that database, or None."""
+        configuration = self.configuration
+        db = self.choose_database()
+        choices = [(each.variable, self.random.choice(each.dbs)) for each in scope.sessions] * 4
+        if configuration.is_django:
+            choices += [(ORM, db)] * 3
+        elif scope.is_active and scope.place != "task":  # a session is not for concurrent use
+            choices += [(SESSION, db)] * 2
+        if scope.is_active and configuration.has_connection(db):
+            choices.append((CONNECTION, db))
+        choices = [choice for choice in choices if accepts(*choice)]
+        return self.random.choice(choices) if choices else None
+
+    def choose_own(self, scope):
+        """Return an own session or connection that may commit and roll back, or None."""
+        return self.choose_access(scope, lambda via, _: via not in (*PROVIDED, *scope.held))
+
+    # The request.
+
+    def make_program(self):
+        configuration = self.configuration
+        needs_session = self.traits & {"tenant", "early_change", "second_session"}
+        if configuration.has_broker and self.chance(0.15):
+            body = self.make_caught_call(Scope(), self.random.choice(["handler", "batch"]))
+        elif "host" in self.traits:
+            body = self.make_caught_call(Scope(), "step")
+        elif configuration.has_engine and (needs_session or self.chance(0.3)):
+            body = self.open_session(Scope(), self.fill_request)
+        elif configuration.is_django and (needs_session or self.chance(0.2)):
+            view = self.surround_calls(Scope(), ORM, "a")
+            body = [self.new(syntax.Savepoint, ORM, "a", body=view)]  # as with ATOMIC_REQUESTS
+        else:
+            body = self.make_caught_call(Scope())
+        overlap = self.random.choice([0.0, 0.0, 0.5] if configuration.is_sync else [0.0, 0.5, 1.0])
+        return syntax.Program(configuration, tuple(body), self.random.randrange(1000), overlap)
+
+    def fill_request(self, scope):
+        session = scope.sessions[-1]
+        self.request_sessions.add(session.variable)
+        return self.surround_calls(scope, session.variable, session.dbs)
+
+    def surround_calls(self, scope, via, dbs):
+        """Return the work of a request's dependency, its calls, and the work that follows."""
+        nodes = []
+        for db in dbs:
+            if self.chance(0.3):
+                nodes.append(self.new(syntax.Read, via, db))
+            if "tenant" in self.traits and not self.configuration.is_mysql(db):
+                nodes.append(self.new(syntax.SetTenant, via, db))
+        if "early_change" in self.traits and via != ORM:
+            how = self.random.choice(["add"] * 6 + ["loaded", "update", "sql"])
+            nodes.append(self.new(syntax.Write, via, dbs[0], how))
+        may_open = self.configuration.auto_enlist and len(scope.sessions) == 1
+        if "second_session" in self.traits and may_open:
+            nodes += self.open_session(scope, self.fill_request)
+        else:
+            nodes += self.make_caught_call(scope)
+        if "second_call" in self.traits:
+            nodes += self.make_caught_call(scope)
+        if self.chance(0.15):
+            nodes.append(self.write(scope, via, dbs[0]))
+        return nodes
+
+    def make_caught_call(self, scope, host="function"):
+        if "requires_new" in self.features and self.chance(0.4):
+            scope = replace(scope, sessions=(), reserved=scope.sessions)
+        return [self.new(syntax.Catch, body=[self.call(scope, "required", host)])]
+
+    # Parts of several statements.
+
+    def block(self, scope, most=3):
+        scope = replace(scope, depth=scope.depth + 1)
+        nodes = []
+        for _ in range(self.random.randint(1, most)):
+            feature = "write" if self.chance(0.3) else self.random.choice(self.features)
+            made = getattr(self, f"make_{feature}")(scope) if scope.depth <= MAX_DEPTH else []
+            nodes += made or self.make_write(scope)
+        return nodes
+
+    def write(self, scope, via, db, **options):
+        ways = ["sql", "sql", "add", "add", "update"]
+        if via in self.request_sessions and scope.is_active:
+            ways.append("loaded")
+        is_sql_only = via == CONNECTION or via.startswith("c")
+        how = "sql" if is_sql_only else self.random.choice(ways)
+        return self.new(syntax.Write, via, db, how, **options)
+
+    def failure(self, scope, access, *, retryable=False):
+        """Return a statement that raises, at once or at a later flush or commit."""
+        retryable = retryable or self.chance(0.15)
+        once = retryable or self.chance(0.2)
+        if access is None or self.chance(0.5):
+            return self.new(syntax.Raise, retryable, once)
+        is_late = self.chance(0.25) and not self.configuration.is_mysql(access[1])
+        failure = "late-" * is_late + ("conflict" if retryable else "bad")
+        return self.write(scope, *access, failure=failure, once=once)
+
+    def insert_anywhere(self, nodes, node):
+        nodes.insert(self.random.randint(0, len(nodes)), node)
+
+    def open_session(self, scope, fill):
+        auto_enlist = self.configuration.auto_enlist
+        is_request = scope.depth == 0
+        is_core = not is_request and self.chance(0.15)
+        is_bound = is_request and "requires_new" in self.features and self.chance(0.5)
+        has_all = auto_enlist and not (is_core or is_bound) and self.chance(0.3)
+        is_plain_session = scope.is_active and scope.place == "body" and not is_core
+        session = self.new(
+            syntax.Open,
+            self.configuration.databases if has_all else self.choose_database(),
+            is_core=is_core,
+            is_bound=is_bound,
+            begins="begin" in self.traits and self.chance(0.7),
+            keeps_objects=not is_core and self.chance(0.5),
+            has_savepoint=auto_enlist == "strict" and not is_core and self.chance(0.25),
+            listens=is_plain_session and self.chance(0.15),
+        )
+        via, db = session.variable, session.dbs[0]
+        held = (*scope.held, via) if session.begins else scope.held
+        body = fill(replace(scope, sessions=(*scope.sessions, session), held=held))
+        if scope.is_active and not auto_enlist:
+            body.insert(0, self.new(syntax.Enlist, via, db))
+        if not session.begins and self.chance(0.9):
+            body.append(self.new(syntax.Commit, via, db))
+        return [replace(session, body=tuple(body))]
+
+    def call(self, scope, propagation, host="function"):
+        if scope.is_active and propagation in JOINING:
+            return self.new(syntax.Call, host, propagation, body=self.block(scope))
+        if propagation not in ("required", "requires_new"):
+            body = self.block(Scope(place=scope.place, depth=scope.depth))
+            return self.new(syntax.Call, host, propagation, body=body)
+        scope = replace(scope, is_active=True)
+        body = self.block(scope, 3 if scope.depth else 4)
+        retry = ""
+        if "retry" in self.traits and self.chance(0.5 if scope.depth else 1):
+            retry = self.random.choice(["attempts", "attempts", "loop"])
+            failure = self.failure(scope, self.choose_access(scope), retryable=True)
+            self.insert_anywhere(body, failure)
+        elif self.chance(0.12):
+            self.insert_anywhere(body, self.failure(scope, self.choose_access(scope)))
+        for session in scope.sessions:
+            if not self.configuration.auto_enlist:
+                body.insert(0, self.new(syntax.Enlist, session.variable, session.dbs))
+            if session.variable not in scope.held and self.chance(0.9):
+                body.append(self.new(syntax.Commit, session.variable, session.dbs[0]))
+        if host != "function":
+            return self.new(syntax.Call, host, body=body)
+        has_key = "key" in self.traits
+        is_repeated = has_key and self.chance(0.7)
+        return self.new(syntax.Call, host, propagation, retry, has_key, is_repeated, body=body)
+
+    def catch_sometimes(self, node):
+        return [self.new(syntax.Catch, body=[node]) if self.chance(0.3) else node]
+
+    # The features.
+
+    def make_write(self, scope):
+        if access := self.choose_access(scope):
+            return [self.write(scope, *access)]
+        if self.configuration.has_engine:
+            return self.open_session(scope, self.make_write)
+        return []
+
+    def make_session(self, scope):
+        return self.open_session(scope, self.block) if self.configuration.has_engine else []
+
+    def make_access(self, kind, access):
+        return [self.new(kind, *access)] if access else []
+
+    def make_read(self, scope):
+        return self.make_access(syntax.Read, self.choose_access(scope))
+
+    def make_set_tenant(self, scope):
+        if not scope.is_active or scope.place == "task":
+            return []
+        access = self.choose_access(scope, lambda _, db: not self.configuration.is_mysql(db))
+        return self.make_access(syntax.SetTenant, access)
+
+    def make_flush(self, scope):
+        access = self.choose_access(scope, lambda via, _: via.startswith("s"))
+        return self.make_access(syntax.Flush, access)
+
+    def make_commit(self, scope):
+        return self.make_access(syntax.Commit, self.choose_own(scope))
+
+    def make_rollback(self, scope):
+        return self.make_access(syntax.Rollback, self.choose_own(scope))
+
+    def make_recovery(self, scope):
+        """Return the usual `except IntegrityError: session.rollback()`."""
+        if not (access := self.choose_own(scope)):
+            return []
+        attempt = [self.write(scope, *access, failure="bad"), self.new(syntax.Commit, *access)]
+        return [self.new(syntax.Catch, body=attempt), self.new(syntax.Rollback, *access)]
+
+    def make_failure(self, scope):
+        return [self.failure(scope, self.choose_access(scope))] if scope.is_active else []
+
+    def make_catch(self, scope):
+        if not scope.is_active:
+            return []
+        failure = self.make_failure(scope) if self.chance(0.6) else []
+        return [self.new(syntax.Catch, body=self.block(scope, 2) + failure)]
+
+    def make_savepoint(self, scope, fails=False):
+        def has_savepoints(via, db):
+            return via != CONNECTION or not self.configuration.is_mysql(db)
+
+        if not scope.is_active or not (access := self.choose_access(scope, has_savepoints)):
+            return []
+        inner = replace(scope, held=(*scope.held, access[0]))
+        body = [self.write(inner, *access)] if self.chance(0.4) else []
+        if not fails or self.chance(0.6):
+            body += self.block(inner, 2)
+        if fails:
+            body.append(self.failure(inner, access))
+        return [self.new(syntax.Savepoint, *access, body=body)]
+
+    def make_guarded_savepoint(self, scope):
+        savepoint = self.make_savepoint(scope, fails=True)
+        return savepoint and [self.new(syntax.Catch, body=savepoint)]
+
+    def make_send(self, scope):
+        header = self.random.randrange(len(syntax.HEADERS)) if self.chance(0.3) else 0
+        return [self.new(syntax.Send, header)] if scope.is_active else []
+
+    def make_enqueue(self, scope):
+        return [self.new(syntax.Enqueue)] if scope.is_active else []
+
+    def make_notify(self, scope):
+        return [self.new(syntax.Notify)] if scope.is_active else []
+
+    def make_call(self, scope):
+        if not scope.is_active:
+            scope = replace(scope, sessions=())
+        return self.catch_sometimes(self.call(scope, self.random.choice(PROPAGATIONS)))
+
+    def make_requires_new(self, scope):
+        """Return a call with new sessions, with the caller's, or with a session's `Connection`."""
+        sessions = scope.reserved
+        bound = [each for each in scope.sessions if each.is_bound and not each.is_core]
+        if bound and self.chance(0.7):
+            sessions = (replace(bound[0], is_core=True),)
+        elif self.chance(0.2):
+            sessions += tuple(each for each in scope.sessions if not each.listens)
+        inner = replace(scope, sessions=sessions, reserved=())
+        return self.catch_sometimes(self.call(inner, "requires_new"))
+
+    def make_service(self, scope):
+        if not scope.is_active or scope.place == "service":
+            return []
+        if not self.configuration.can_prepare("a"):
+            return []
+        inner = Scope(is_active=True, place="service", depth=scope.depth)
+        body = self.block(inner, 2) + (self.make_failure(inner) if self.chance(0.2) else [])
+        return [self.new(syntax.CallService, self.chance(0.3), body=body)]
+
+    def make_tasks(self, scope):
+        configuration = self.configuration
+        if not scope.is_active or configuration.is_django or scope.place in ("service", "callback"):
+            return []
+        if scope.place == "task" and self.chance(0.8):
+            return []
+        how = self.random.choice(["group", "group", "group", "gather", "gather", "start"])
+        separate = Scope(is_active=True, place="task", depth=scope.depth)
+        scopes = [separate] * self.random.choice([1, 2, 2, 2, 3] if how == "start" else [2, 2, 3])
+        if how == "group" and self.chance(0.4):  # other tasks could outlive the sessions
+            scopes[0] = replace(scope, place="task")
+        bodies = [self.fill_task(each, is_first=index == 0) for index, each in enumerate(scopes)]
+        if self.chance(0.6 if how == "gather" else 0.15):
+            bodies[-1].append(self.failure(separate, None))
+        tasks = [self.new(syntax.Task, body=body) for body in bodies]
+        return [self.new(syntax.Concurrently, how, body=tasks)]
+
+    def fill_task(self, scope, is_first):
+        may_open = self.configuration.auto_enlist or is_first  # a database enlists only one session
+        if self.configuration.has_engine and may_open and not scope.sessions and self.chance(0.8):
+            return self.open_session(scope, lambda inner: self.block(inner, 2))
+        if not may_open and not self.configuration.has_connection("a"):
+            return self.make_send(scope)
+        return self.block(scope, 2)
+
+    def callback_scope(self, scope):
+        """Return the scope of a callback, which runs after the function's own sessions close."""
+        sessions = tuple(each for each in scope.sessions if each.variable in self.request_sessions)
+        return replace(scope, sessions=sessions, reserved=(), place="callback", depth=MAX_DEPTH - 2)
+
+    def make_before_commit(self, scope):
+        if not scope.is_active or scope.place != "body":
+            return []
+        return [self.new(syntax.BeforeCommit, body=self.block(self.callback_scope(scope), 2))]
+
+    def make_listener(self, scope):
+        if not scope.is_active or scope.place != "body" or self.configuration.is_django:
+            return []
+        access = self.choose_access(self.callback_scope(scope), lambda via, _: via.startswith("s"))
+        body = [self.new(syntax.Write, *access, "add")]
+        return [self.new(syntax.Listener, self.choose_database(), body=body)]
+
+    def make_after_commit(self, scope):
+        if not scope.is_active or scope.place != "body":
+            return []
+        is_on_commit = self.configuration.is_django and self.chance(0.7)
+        inner = Scope(place="callback", depth=MAX_DEPTH - 1)
+        body = [self.call(inner, "required")] if self.chance(0.4) else []
+        return [self.new(syntax.AfterCommit, self.choose_database() * is_on_commit, body=body)]
+
+
+def generate(seed):
+    """Return the seed's first program that is small enough."""
+    for attempt in itertools.count():
+        program = Generator(f"{seed}.{attempt}", configure(seed)).make_program()
+        if sum(1 for _ in syntax.walk(program)) <= MAX_STATEMENTS:
+            return program
+    raise AssertionError("unreachable")

@@ -1,0 +1,765 @@
+"""The model, which follows a running program and works out what must be stored afterwards.
+
+It does not predict refusals: Syncpoint may reject any statement or commit with an error of its own.
+But if a call returns, exactly the work that the manual promises must be stored, and if it raises,
+none. Each statement reports its start and its end, so the model sees retries and the tasks' order.
+"""
+
+from __future__ import annotations
+
+import re
+import threading
+from collections import Counter
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, field, replace
+
+from syncpoint import Outcome
+from syncpoint.coordinator.transaction.context import current
+
+from . import errors, syntax
+from .effects import Disagreement, Effect, Handle, State, Transaction, Undecided, compare
+from .syntax import ORM, PROVIDED, SESSION
+from .tenants import Setting, list_allowed_tenants
+
+IMMEDIATE_FAILURES = ("bad", "conflict")
+JOINING = ("required", "supports", "mandatory")
+STARTING = ("required", "requires_new")
+UNCOMMITTED = (State.PENDING, State.SENT)
+
+
+class Model:
+    """The records of one run of a program. `run` makes its tags differ from those of other runs."""
+
+    def __init__(self, program, run):
+        self.configuration = program.configuration
+        self.nodes = {node.number: node for node in syntax.walk(program)}
+        self.run = run
+        self.lock = threading.RLock()
+        self.executions = Counter()
+        self.effects = []
+        self.settings = []
+        self.transactions = []
+        self.outside = Transaction(committed=True)
+        self.provided = {}
+        self.errors = []
+        self.disagreements = []
+        self.is_invalid = False
+        """True if the program misuses a session, as one can after the removal of a statement."""
+
+    def disagree(self, kind, detail="", circumstances=()):
+        self.disagreements.append(Disagreement(kind, frozenset(circumstances), detail))
+
+    def note_error(self, node, frame, raised):
+        """Record an exception at the first statement that it leaves."""
+        for error in errors.list_leaves(raised):
+            if not isinstance(error, Exception) or any(error is seen for seen in self.errors):
+                continue
+            self.is_invalid |= isinstance(error, NameError)
+            is_expected = errors.is_planned(error) or errors.is_refusal(error)
+            follows_failure = bool(self.errors) and errors.is_consequence(error)
+            is_broken = any(each.is_broken for each in frame.sessions)
+            if not (is_expected or follows_failure or is_broken):
+                kind = f"puzzling {errors.summarize(error)}"
+                self.disagree(kind, f"statement {node.number} raised {error!r}")
+            self.errors.append(error)
+
+    def compare(self, stored):
+        """Return all disagreements, given everything that the run has stored."""
+        for transaction in self.transactions:
+            if transaction.is_stored and transaction.must_abort:
+                self.disagree(f"committed although {transaction.must_abort}")
+        return compare(self.effects, stored) + self.disagreements
+
+
+class Locked:
+    """A context manager whose entry and exit hold the model's lock, for programs with threads."""
+
+    def __init__(self, lock, manager):
+        self._lock = lock
+        self._manager = manager
+
+    def __enter__(self):
+        with self._lock:
+            return self._manager.__enter__()
+
+    def __exit__(self, *exception):
+        with self._lock:
+            return self._manager.__exit__(*exception)
+
+
+class Execution:
+    """One execution of a statement. `inside()` surrounds each run of its body."""
+
+    def __init__(self, frame, node):
+        model = frame.model
+        model.executions[node.number] += 1
+        count = model.executions[node.number]
+        self.is_first_time = count == 1
+        failure = getattr(node, "failure", "")
+        fails = failure and (self.is_first_time or not node.once)
+        self.tag = failure if fails else f"{model.run}-t{node.number}.{count}"
+        self.enter_body = lambda: nullcontext(frame)
+        self._lock = model.lock
+
+    def inside(self):
+        return Locked(self._lock, self.enter_body())
+
+
+@dataclass(eq=False)
+class OpenSavepoint:
+    handle: Handle
+    is_rolled_back: bool = False
+
+
+@dataclass(frozen=True, eq=False)
+class Frame:
+    """A place in the running program. The method `on_<statement>` surrounds each statement.
+
+    Attributes:
+        task: Identifies the task or thread, unless it is that of the transaction's function.
+        is_joined: True in a function that has joined the transaction.
+        is_in_call: True within a transactional call, even if its transaction is suspended.
+    """
+
+    model: Model
+    transaction: Transaction
+    sessions: tuple = ()
+    savepoints: tuple = ()
+    task: object = None
+    is_joined: bool = False
+    is_in_call: bool = False
+    circumstances: frozenset = field(default_factory=frozenset)
+
+    def at(self, number):
+        return Locked(self.model.lock, self._execute(self.model.nodes[number]))
+
+    @contextmanager
+    def _execute(self, node):
+        execution = Execution(self, node)
+        name = re.sub(r"(?<=.)([A-Z])", r"_\1", type(node).__name__).lower()
+        try:
+            with getattr(self, f"on_{name}")(node, execution):
+                yield execution
+        except Exception as error:
+            self.model.note_error(node, self, error)
+            raise
+
+    def within(self, circumstance, **changes):
+        return replace(self, circumstances=self.circumstances | {circumstance}, **changes)
+
+    @property
+    def is_active(self):
+        return self.transaction is not self.model.outside
+
+    @property
+    def is_late(self):
+        """True in a task that has outlived the transaction's function."""
+        return self.task is not None and bool(self.transaction.exit)
+
+    @property
+    def must_not_write(self):
+        """True if a late task's write must raise: see "Concurrent tasks and threads"."""
+        transaction = self.transaction
+        own_tasks = self.model.configuration.own_tasks
+        has_written = self.task in transaction.writers
+        if transaction.exit == "raised" or (transaction.has_ended and not transaction.committed):
+            return own_tasks or self.is_joined or has_written
+        return own_tasks and has_written
+
+    # Sessions and their work.
+
+    def find_handle(self, node):
+        if node.via in PROVIDED:
+            key = (node.via, node.db, None if node.via == ORM else self.transaction)
+            return self.model.provided.setdefault(key, Handle(node.via, node.db))
+        handle = next((each for each in self.sessions if each.via == node.via), None)
+        if handle is None:
+            self.model.is_invalid = True
+            return Handle(node.via, node.db)
+        needs_enlist = self.is_active and not self.model.configuration.auto_enlist
+        if needs_enlist and not isinstance(node, syntax.Enlist):
+            self.model.is_invalid |= handle.enlisted_in is not self.transaction
+        return handle
+
+    def commits_by_itself(self, handle):
+        """Return True if a session's changes need no `commit()` when the function returns."""
+        is_strict = self.model.configuration.auto_enlist == "strict"
+        return not handle.is_own or not is_strict or handle.in_block
+
+    def send(self, effect):
+        """Record that a row is on its way to the server, in this transaction and these savepoints."""
+        handle = effect.handle
+        effect.frame = self
+        effect.state = State.SENT if handle.is_own else State.KEPT
+        effect.details = list_allowed_tenants(
+            self.model.settings, self.transaction, handle, effect.db
+        )
+        effect.tenant_circumstances = self.circumstances | (handle.owner or handle).history
+        handle.history.discard("after an empty commit")
+        if self.task is not None:
+            effect.details |= {each.tenant for each in self.model.settings}
+        self.check_lateness(effect)
+
+    def check_lateness(self, effect):
+        if not self.is_late:
+            return
+        effect.details = None if effect.kind == "row" else effect.details
+        effect.circumstances.add("after the function's end")
+        if not self.must_not_write:
+            effect.may_commit_alone = True
+        effect.leave_undecided(Undecided.OUTLIVED)
+
+    @contextmanager
+    def using(self, handle, *, flushes=True, may_fail=False):
+        """Surround the use of a session, which joins the transaction and may flush first."""
+        flushed = handle.list_effects(State.PENDING) if flushes else []
+        if self.is_active:
+            self.transaction.handles.add(handle)
+        for effect in flushed:
+            self.send(effect)
+        try:
+            yield
+        except Exception as error:
+            if any(effect.tag in IMMEDIATE_FAILURES for effect in flushed):
+                self.fail_flush(handle)
+            elif not (may_fail and errors.is_planned(error)):
+                self.interrupt(handle, flushed, Undecided.FAILED_SESSION)
+            raise
+        except BaseException:
+            self.interrupt(handle, flushed, Undecided.CANCELLED)
+            raise
+        if flushed and not self.is_late:
+            self.transaction.writers.add(self.task)
+
+    def interrupt(self, handle, flushed, reason):
+        """Follow an error that may have come before, during or after a flush."""
+        handle.is_broken |= bool(flushed)
+        is_cancelled = reason is Undecided.CANCELLED
+        early = [each for each in handle.list_effects(*UNCOMMITTED) if not each.frame.is_active]
+        sent = handle.list_effects(State.SENT) if flushed or is_cancelled else []
+        for effect in (*flushed, *sent, *early):
+            if not effect.is_owed:
+                effect.leave_undecided(reason)
+        for effect in flushed:
+            if "before the call" in effect.circumstances:
+                effect.may_commit_alone = effect.undecided is not None
+
+    def fail_flush(self, handle):
+        """Roll back the session's innermost transaction, as SQLAlchemy does."""
+        handle.is_broken = True
+        if own := [each for each in self.savepoints if each.handle is handle]:
+            own[-1].is_rolled_back = True
+        else:
+            self.discard(handle)
+
+    def discard(self, handle):
+        for effect in handle.list_effects(*UNCOMMITTED):
+            if effect.kind == "row":
+                effect.drop()
+        has_joined = handle in self.transaction.handles
+        self.release_settings(handle, early=not has_joined)
+
+    def keep(self, handle):
+        for effect in handle.list_effects(State.PENDING):  # a listener may have added them
+            self.send(effect)
+        for effect in handle.list_effects(State.SENT):
+            effect.state = State.KEPT
+        if not self.is_active:
+            self.release_settings(handle, early=True)
+
+    def release_settings(self, handle, *, early):
+        for setting in self.model.settings:
+            if setting.handle is handle and (early or not setting.is_early):
+                setting.release()
+
+    @contextmanager
+    def producing(self, kind, execution, state=State.KEPT, **fields):
+        """Surround the statement that produces an effect."""
+        effect = Effect(kind, execution.tag, self, state, **fields)
+        effect.circumstances |= self.circumstances
+        self.model.effects.append(effect)
+        self.check_lateness(effect)
+        try:
+            yield effect
+        except Exception:
+            effect.drop()
+            raise
+        except BaseException:
+            effect.leave_undecided(Undecided.CANCELLED)
+            raise
+        finally:
+            effect.is_finished = True
+        if self.is_late:
+            self.check_lateness(effect)
+        elif effect.state is not State.PENDING:
+            self.transaction.writers.add(self.task)
+
+    # Simple statements.
+
+    @contextmanager
+    def on_write(self, node, execution):
+        handle = self.find_handle(node)
+        is_deferred = node.how != "sql" and node.via != ORM
+        fails_now = execution.tag in IMMEDIATE_FAILURES and not is_deferred
+        if node.how == "loaded":  # the new value replaces one that has not been flushed
+            for earlier in handle.list_effects(State.PENDING):
+                if f"-t{node.number}." in earlier.tag:
+                    earlier.drop()
+        with (
+            self.using(handle, flushes=node.how in ("sql", "update"), may_fail=fails_now),
+            self.producing("row", execution, State.PENDING, handle=handle, db=node.db) as effect,
+        ):
+            handle.effects.append(effect)
+            if handle.enlisted_in is not None:
+                effect.circumstances.add("enlisted")
+            if is_deferred:
+                effect.circumstances.add("unflushed")
+            else:
+                self.send(effect)
+            try:
+                yield
+            except Exception as error:
+                if fails_now and errors.is_planned(error):
+                    self.fail_statement(node, handle)
+                raise
+
+    def fail_statement(self, node, handle):
+        own = [each for each in self.savepoints if each.handle is handle]
+        if own and node.via == ORM and node.how != "sql":
+            own[-1].is_rolled_back = True  # `save()` marks the innermost `atomic()` block
+        if self.is_active and not (handle.is_own or self.transaction.open_savepoints):
+            self.transaction.must_abort = "a statement failed outside any savepoint"
+
+    def on_read(self, node, _):
+        return self.using(self.find_handle(node))
+
+    on_flush = on_read
+
+    @contextmanager
+    def on_set_tenant(self, node, _):
+        handle = self.find_handle(node)
+        setting = Setting(f"é{node.number}", handle, node.db, self.transaction, not self.is_active)
+        with self.using(handle):
+            self.model.settings.append(setting)
+            yield
+        is_autocommit = node.via == ORM and not (self.is_active or self.savepoints)
+        setting.binds_owner = setting.binds_others = not is_autocommit
+        for effect in self.model.effects:  # other tasks may be writing
+            if effect.kind == "row" and effect.details and effect.frame.task is not None:
+                effect.details.add(setting.tenant)
+
+    @contextmanager
+    def on_commit(self, node, _):
+        handle = self.find_handle(node)
+        is_empty = not any(each.frame.transaction is self.transaction for each in handle.effects)
+        with self.using(handle):
+            yield
+        self.keep(handle)
+        if is_empty and self.is_active:
+            handle.history.add("after an empty commit")
+
+    @contextmanager
+    def on_rollback(self, node, _):
+        handle = self.find_handle(node)
+        try:
+            yield
+        finally:
+            self.discard(handle)
+
+    @contextmanager
+    def on_enlist(self, node, _):
+        handle = self.find_handle(node)
+        with self.using(handle, flushes=False):
+            yield
+        handle.enlisted_in = self.transaction
+        if node.via.startswith("s"):  # `session()` now returns it
+            self.model.provided.setdefault((SESSION, node.db, self.transaction), handle)
+
+    def on_send(self, node, execution):
+        return self.producing("record", execution, db="a", details={syntax.HEADERS[node.header]})
+
+    def on_enqueue(self, _, execution):
+        return self.producing("saga", execution)
+
+    def on_notify(self, _, execution):
+        return self.producing("event", execution)
+
+    def on_raise(self, *_):
+        return nullcontext()
+
+    on_catch = on_concurrently = on_raise
+
+    # Blocks.
+
+    @contextmanager
+    def on_open(self, node, execution):
+        handle = Handle(node.variable, node.dbs, in_block=node.begins)
+        if len(node.dbs) > 1:
+            handle.history.add("on two databases")
+        bound = (Handle(node.connection_variable, node.dbs, handle),) if node.is_bound else ()
+        inner = replace(self, sessions=(*self.sessions, handle, *bound))
+        if node.listens:
+            listener = Effect("callback", execution.tag, self, State.SENT, handle, is_finished=True)
+            handle.effects.append(listener)
+            self.model.effects.append(listener)
+        block_end = Deferred()
+
+        @contextmanager
+        def enter_body():
+            yield inner
+            if node.begins:
+                block_end.enter(inner.using(handle) if handle.effects else nullcontext())
+
+        execution.enter_body = enter_body
+        try:
+            with block_end:
+                yield
+            if node.begins and not handle.is_broken:
+                self.keep(handle)
+        except BaseException:
+            if node.begins:
+                self.discard(handle)
+            raise
+        finally:
+            for each in (handle, *bound):
+                self.close(each)
+
+    def close(self, handle):
+        handle.in_block = False
+        keeps_writes = handle in self.transaction.handles and self.commits_by_itself(handle)
+        for effect in handle.list_effects(State.SENT):
+            if effect.kind == "callback":
+                effect.drop()
+                if keeps_writes:
+                    effect.leave_undecided(Undecided.UNCOMMITTED_LISTENER)
+            elif keeps_writes:
+                effect.state = State.KEPT
+        self.discard(handle)
+
+    @contextmanager
+    def on_savepoint(self, node, execution):
+        handle = self.find_handle(node)
+        savepoint = OpenSavepoint(handle)
+        inner = replace(self, savepoints=(*self.savepoints, savepoint))
+        was_broken = handle.is_broken
+        block_start = Deferred()
+        block_end = Deferred()
+        earlier = None
+
+        @contextmanager
+        def enter_body():
+            nonlocal earlier
+            block_start.leave()
+            earlier = {*self.model.settings, *filter(is_on_server, self.model.effects)}
+            earlier -= unfinished
+            yield inner
+            block_end.enter(inner.using(handle))
+
+        execution.enter_body = enter_body
+        unfinished = {each for each in self.model.effects if not each.is_finished}
+        self.transaction.open_savepoints += 1
+        is_cancelled = False
+        try:
+            with block_start, block_end:
+                block_start.enter(self.using(handle))
+                yield
+        except BaseException as error:
+            savepoint.is_rolled_back = True
+            is_cancelled = not isinstance(error, Exception)
+            raise
+        finally:
+            self.transaction.open_savepoints -= 1
+            if earlier is not None and savepoint.is_rolled_back:
+                handle.is_broken = was_broken
+                self.roll_back_to(savepoint, earlier, is_cancelled)
+            if not self.is_active:
+                self.release_settings(handle, early=True)
+
+    def roll_back_to(self, savepoint, earlier, is_cancelled):
+        """Apply a savepoint's rollback to everything that is not `earlier`."""
+        owner = savepoint.handle
+        for handle in self.transaction.handles:
+            handle.history.add(
+                "after a savepoint's rollback"
+                if handle is owner or not owner.is_sqlalchemy
+                else "after another session's savepoint"
+            )
+        for setting in self.model.settings:
+            if setting in earlier or setting.transaction is not self.transaction:
+                continue
+            if setting.db in owner.dbs and is_other_session(setting.handle, owner):
+                setting.binds_others = False
+            elif setting.db in owner.dbs:
+                setting.release()
+        for effect in self.model.effects:
+            if effect in earlier or effect.frame.transaction is not self.transaction:
+                continue
+            if not effect.db or effect.db not in owner.dbs or effect.state is State.DROPPED:
+                continue
+            if effect.state is State.PENDING and effect.handle is not owner:
+                continue
+            if effect.kind == "callback" and owner.via != ORM:
+                continue
+            if is_other_session(effect.handle, owner):  # it stays, or the transaction aborts
+                effect.circumstances.add("during another session's savepoint")
+            elif effect.state is not State.PENDING and not effect.frame.is_sequential_in(
+                savepoint, self
+            ):
+                effect.leave_undecided(Undecided.OTHER_TASK)
+            elif is_cancelled:
+                effect.leave_undecided(Undecided.CANCELLED)
+            else:
+                effect.circumstances.add("in a rolled-back savepoint")
+                effect.drop()
+
+    def is_sequential_in(self, savepoint, opener):
+        """Return True if this place is in a savepoint's block, and cannot outlast that block."""
+        may_outlast = self.task is not opener.task and "in a loose task" in self.circumstances
+        return savepoint in self.savepoints and not may_outlast
+
+    def on_task(self, node, execution):
+        parent = next(
+            each for each in self.model.nodes.values() if node in getattr(each, "body", ())
+        )
+        place = "in a task" if parent.how == "group" else "in a loose task"
+        execution.enter_body = lambda: nullcontext(self.within(place, task=object()))
+        return nullcontext()
+
+    def on_before_commit(self, _, execution):
+        @contextmanager
+        def enter_body():
+            try:
+                yield self.within("in a before_commit callback", savepoints=(), is_joined=False)
+            except Exception:
+                self.transaction.must_abort = "a before_commit callback raised"
+                raise
+
+        execution.enter_body = enter_body
+        return nullcontext()
+
+    on_listener = on_before_commit
+
+    def on_after_commit(self, node, execution):
+        outside = Frame(self.model, self.model.outside, is_in_call=True)
+        execution.enter_body = lambda: nullcontext(outside.within("in an after_commit callback"))
+        return self.producing("callback", execution, db=node.db)
+
+    # Transactions.
+
+    @contextmanager
+    def on_call_service(self, _, execution):
+        call = Transaction(caller=self.transaction)
+        inner = Frame(self.model, call, is_in_call=True, circumstances=self.circumstances)
+
+        @contextmanager
+        def enter_body():
+            try:
+                yield inner.within("in a called service")
+                call.committed = True
+            finally:
+                inner.end_transaction()
+
+        execution.enter_body = enter_body
+        self.model.transactions.append(call)
+        is_cancelled = False
+        try:
+            yield
+        except BaseException as error:
+            is_cancelled = not isinstance(error, Exception)
+            raise
+        finally:
+            for effect in self.model.effects:
+                if effect.frame.transaction is call and is_cancelled:
+                    effect.leave_undecided(Undecided.CANCELLED)
+                if effect.frame.transaction is call and self.is_late:
+                    self.check_lateness(effect)
+
+    @contextmanager
+    def on_call(self, node, execution):
+        call = RunningCall(self, node)
+        execution.enter_body = call.enter_body
+        try:
+            yield
+        except BaseException as error:
+            call.end(error)
+            raise
+        call.end(None)
+
+    def end_transaction(self):
+        """Commit or discard the remaining changes of the transaction's sessions."""
+        transaction = self.transaction
+        transaction.has_ended = True
+        for handle in transaction.handles:
+            is_kept = transaction.committed and self.commits_by_itself(handle)
+            for effect in handle.list_effects(*UNCOMMITTED):
+                if effect.frame.is_active and effect.frame.transaction is not transaction:
+                    continue
+                if effect.frame.is_late:  # its task may still flush or commit it
+                    effect.leave_undecided(Undecided.OUTLIVED)
+                elif is_kept:
+                    if effect.state is State.PENDING:
+                        self.send(effect)
+                    effect.state = State.KEPT
+                else:
+                    effect.drop()
+
+
+class Deferred:
+    """A block that spans the code between two reports, such as the flush at a block's end."""
+
+    def __init__(self):
+        self._manager = None
+
+    def enter(self, manager):
+        self._manager = manager
+        manager.__enter__()
+
+    def leave(self):
+        self.__exit__(None, None, None)
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *exception):
+        manager, self._manager = self._manager, None
+        return manager is not None and manager.__exit__(*exception)
+
+
+class RunningCall:
+    """One call of a transactional function, with all its attempts."""
+
+    def __init__(self, frame, node):
+        self.frame = frame
+        self.node = node
+        self.model = frame.model
+        self.attempts = []
+        self.is_outermost = not frame.is_in_call
+        self.early_changes = [
+            effect
+            for handle in frame.sessions
+            for effect in handle.list_effects(State.PENDING)
+            if not effect.frame.is_active
+        ]
+
+    def enter_body(self):
+        frame = self.frame
+        real = current()
+        propagation = self.node.propagation
+        joins = frame.is_active and propagation in JOINING
+        if frame.is_late and joins:  # the transaction may have ended, so that the call starts one
+            joins = real is None or real is frame.transaction.real
+        if joins:
+            return self._join()
+        if propagation in STARTING:
+            return self._run_attempt(real)
+        return nullcontext(replace(frame, transaction=self.model.outside, savepoints=(), task=None))
+
+    @contextmanager
+    def _join(self):
+        transaction = self.frame.transaction
+        is_late = self.frame.is_late
+        transaction.joined_functions += not is_late
+        try:
+            yield replace(self.frame, is_joined=self.frame.is_joined or not is_late)
+        except BaseException:
+            if not transaction.exit:
+                transaction.must_abort = "a function that had joined raised"
+            raise
+        finally:
+            transaction.joined_functions -= not is_late
+
+    @contextmanager
+    def _run_attempt(self, real):
+        if not self.attempts or self.attempts[-1].transaction.real is not real:
+            self._begin_attempt(real)  # the records of a batch share one
+        inner = self.attempts[-1]
+        transaction = inner.transaction
+        transaction.exit = ""
+        transaction.runs += 1
+        try:
+            yield inner
+        except BaseException:
+            transaction.exit = "raised"
+            transaction.must_abort = "its function raised"
+            raise
+        transaction.exit = "returned"
+        if transaction.joined_functions and self.model.configuration.own_tasks:
+            transaction.must_abort = "a function that had joined was still running"
+
+    def _begin_attempt(self, real):
+        frame = self.frame
+        transaction = Transaction(real)
+        circumstances = frame.circumstances
+        if frame.is_active:
+            circumstances |= {"in requires_new"}
+            for handle in frame.sessions:
+                handle.history.add("after requires_new")
+        if self.attempts:
+            circumstances |= {"in an own retry" if self.node.retry == "loop" else "in a retry"}
+            self._owe_early_changes()
+        if frame.is_late and self.node.propagation == "required" and frame.must_not_write:
+            transaction.caller = frame.transaction
+        inner = Frame(self.model, transaction, frame.sessions, is_in_call=True)
+        inner = replace(inner, circumstances=circumstances)
+        self.attempts.append(inner)
+        self.model.transactions.append(transaction)
+        for effect in self.early_changes:
+            effect.circumstances.add("before the call")
+
+        def end(outcome):
+            with self.model.lock:
+                transaction.committed = outcome is Outcome.COMMITTED
+                inner.end_transaction()
+
+        real.after_end(end, first=True)
+
+    def _owe_early_changes(self):
+        """Expect the changes from before the call in a retry too, unless they have committed."""
+        for effect in self.early_changes:
+            if effect.expect() is not True and effect.state is not State.PENDING:
+                effect.state = State.PENDING
+                effect.frame = self.frame
+                effect.is_owed = True
+                effect.circumstances.add("in a retry")
+
+    def end(self, error):
+        """Compare the call's result with the outcomes of its attempts."""
+        node = self.node
+        transactions = [each.transaction for each in self.attempts]
+        commits = sum(each.runs for each in transactions if each.committed)
+        records = 2 if node.host == "batch" else 1
+        if error is not None and not isinstance(error, Exception):
+            self._cancel(transactions)
+        elif error is None and transactions and commits != records:
+            self.model.disagree(f"a call returned after {commits} commits")
+        elif error is None and node.has_key and not transactions:
+            self.model.disagree("a call with a new key returned without running")
+        elif error is not None and commits >= records:
+            self.model.disagree("a call raised although it committed", repr(error))
+        if self.is_outermost:
+            for transaction in self.model.transactions if transactions else ():
+                for handle in transaction.handles:
+                    if handle.via != ORM:
+                        self.frame.release_settings(handle.owner or handle, early=True)
+            for effect in self.early_changes:
+                if effect.is_owed and effect.state is State.PENDING:
+                    effect.state = State.DROPPED if error else State.KEPT
+
+    def _cancel(self, transactions):
+        """Allow for a commit that was in progress when its task was cancelled."""
+        for effect in self.model.effects:
+            transaction = effect.frame.transaction
+            if transaction in transactions and transaction.exit == "returned":
+                effect.may_commit_alone = True
+                effect.leave_undecided(Undecided.CANCELLED)
+
+
+def is_on_server(effect):
+    return effect.is_finished and effect.state is not State.PENDING
+
+
+def is_other_session(writer, owner):
+    """Return True for two different sessions or connections of SQLAlchemy."""
+    return (
+        writer is not None and writer is not owner and writer.is_sqlalchemy and owner.is_sqlalchemy
+    )

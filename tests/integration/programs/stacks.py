@@ -1,0 +1,116 @@
+"""Create the participants of a stack, and the names with which programs use its ORM."""
+
+from __future__ import annotations
+
+from urllib.parse import urlsplit
+
+import django
+import pymysql
+import sqlalchemy
+from django.conf import settings
+from django.db import connections, models, transaction
+from sqlalchemy import orm
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+
+from syncpoint.django import participant
+from syncpoint.mysql import MySQL
+from syncpoint.postgres import PostgreSQL
+
+from .printer import django_alias
+
+POOL_SIZE = 20
+MYSQL_DRIVERS = {
+    "sqlalchemy-psycopg": "aiomysql",
+    "sqlalchemy-asyncpg": "asyncmy",
+    "sqlalchemy-psycopg2": "pymysql",
+    "sqlalchemy-psycopg-sync": "pymysql",
+}
+COLUMNS = {"item": "tag", "account": "note"}
+
+
+def set_up_stack(configuration, urls):
+    """Return the names for programs, which include each participant, and the engines."""
+    if configuration.is_django:
+        return _set_up_django(configuration, urls), []
+    names = {
+        "Session": orm.Session if configuration.is_sync else AsyncSession,
+        "BINDS": {},
+        "text": sqlalchemy.text,
+        "listen": listen,
+    }
+    engines = []
+    for db in configuration.databases:
+        item, account = _define_mapped_classes(db)
+        names |= {item.__name__: item, account.__name__: account}
+        names[f"ON_{db.upper()}"] = {"mapper": item}
+        source = urls[db]
+        if configuration.has_engine:
+            source = names[f"engine_{db}"] = _create_engine(configuration, db, urls[db])
+            names["BINDS"] |= {item: source, account: source}
+            engines.append(source)
+        kind = MySQL if configuration.is_mysql(db) else PostgreSQL
+        names[db] = kind(db, source, auto_enlist=configuration.auto_enlist)
+    return names, engines
+
+
+def listen(session, event, function):
+    """Call a function at an event of a session's outermost transaction."""
+
+    def on_event(sync_session):
+        if not sync_session.in_nested_transaction():
+            function()
+
+    sqlalchemy.event.listen(getattr(session, "sync_session", session), event, on_event)
+
+
+def _create_engine(configuration, db, url):
+    stack = configuration.stack
+    driver = MYSQL_DRIVERS[stack] if configuration.is_mysql(db) else stack.split("-")[1]
+    create = sqlalchemy.create_engine if configuration.is_sync else create_async_engine
+    return create(url.replace("://", f"+{driver}://", 1), pool_size=POOL_SIZE, pool_use_lifo=True)
+
+
+def _define_mapped_classes(db):
+    base = orm.declarative_base()
+    for table, column in COLUMNS.items():
+        attributes = {
+            "__tablename__": table,
+            "id": sqlalchemy.Column(sqlalchemy.Integer, primary_key=True),
+            column: sqlalchemy.Column(sqlalchemy.Text),
+        }
+        yield type(f"{table.title()}{db.upper()}", (base,), attributes)
+
+
+def _set_up_django(configuration, urls):
+    """Configure Django, which is possible only once in a process."""
+    pymysql.install_as_MySQLdb()
+    aliases = {}
+    for db in configuration.databases:
+        parts = urlsplit(urls[db])
+        aliases[django_alias(db)] = {
+            "ENGINE": f"django.db.backends.{parts.scheme}",
+            "NAME": parts.path[1:],
+            "USER": parts.username,
+            "PASSWORD": parts.password,
+            "HOST": parts.hostname,
+            "PORT": parts.port,
+            "CONN_MAX_AGE": None,
+        }
+    settings.configure(DATABASES=aliases)
+    django.setup()
+    names = {db: participant(django_alias(db), name=db) for db in configuration.databases}
+    names |= {
+        "connections": connections,
+        "atomic": transaction.atomic,
+        "on_commit": transaction.on_commit,
+    }
+    for table, column in COLUMNS.items():
+        attributes = {
+            "__module__": __name__,
+            "Meta": type("Meta", (), {"app_label": "shop", "db_table": table}),
+            "id": models.AutoField(primary_key=True),
+            column: models.TextField(),
+        }
+        model = type(table.title(), (models.Model,), attributes)
+        names |= {f"{table.title()}{db.upper()}": model for db in configuration.databases}
+    return names

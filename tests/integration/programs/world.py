@@ -1,0 +1,218 @@
+"""A coordinator with its databases, on which many programs of one configuration run in turn.
+
+It changes its process, for example by configuring Django, so each world needs a new process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import gc
+import itertools
+import logging
+import warnings
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from datetime import timedelta
+
+from syncpoint import Coordinator, Outcome, Settings, TransactionAborted
+from syncpoint.coordinator.transaction import retries
+from syncpoint.coordinator.transaction.context import current
+from syncpoint.kafka import Kafka
+from syncpoint.schema import schema_statements
+from tests.support.closed_port import CLOSED_ADDRESS
+from tests.support.held_resources import list_held
+from tests.support.waiting import until
+
+from . import syntax
+from .databases import ACCOUNTS, MySQLTables, PostgresTables
+from .effects import Disagreement
+from .errors import Planned
+from .hosts import HandlerHost, SagaHost, ServiceHost
+from .model import Frame, Model
+from .printer import print_program
+from .schedule import TaskSchedule, ThreadSchedule
+from .stacks import set_up_stack
+
+TIMEOUT = 20.0
+"""The timeout of transactions, and the time after which a held resource counts as a leak."""
+STALL_SECONDS = 2.0
+STALLS_IN_A_HANG = 40
+ATTEMPTS = 3
+
+
+@dataclass
+class Verdict:
+    """The result of one run.
+
+    Attributes:
+        stored: The tag, database and detail of each row, record, saga, event and callback.
+        spoils_world: True after a leak or a hang, which would affect later programs.
+    """
+
+    model: Model
+    stored: list
+    disagreements: list
+    spoils_world: bool
+
+
+@asynccontextmanager
+async def open_world(configuration, addresses):
+    """Yield a world on the empty databases of `Servers.lend`. The process must end afterwards."""
+    logging.disable(logging.CRITICAL)
+    warnings.simplefilter("ignore")
+    retries.INITIAL_BACKOFF_SECONDS = 0.0
+    world = World(configuration, addresses)
+    await world.coordinator.open()
+    # A collection during a program would return a leaked connection to its pool.
+    gc.disable()
+    gc.freeze()
+    yield world
+
+
+class World:
+    """Runs programs, and checks their results."""
+
+    def __init__(self, configuration, addresses):
+        self.configuration = configuration
+        self._runs = itertools.count(1)
+        self._request_thread = ThreadPoolExecutor(1)
+        self._tables = [
+            (MySQLTables if configuration.is_mysql(db) else PostgresTables)(db, addresses[db])
+            for db in configuration.databases
+        ]
+        self._names, self._engines = set_up_stack(configuration, addresses)
+        brokers = addresses.get("brokers", CLOSED_ADDRESS)
+        ordered = {"ordered": True} if configuration.ordered else {}
+        events = Kafka("events", brokers, mode="outbox", outbox=self._names["a"], **ordered)
+        self._service = ServiceHost(configuration.is_sync)
+        databases = [self._names[db] for db in configuration.databases]
+        self.coordinator = Coordinator(
+            addresses["log"],
+            cluster="shop",
+            participants=[*databases, events, self._service.participant],
+            # Recovery would hide a leaked branch.
+            settings=Settings(
+                own_tasks=configuration.own_tasks, timeout=TIMEOUT, sweep_interval=60
+            ),
+        )
+        outbox = schema_statements(self.coordinator, participants=["events"], log=False)
+        self._tables[0].add_outbox(outbox)
+        self._sagas = SagaHost(self.coordinator, configuration.is_sync)
+        self._names |= {
+            "INSERT": "INSERT INTO item (tag) VALUES ('{}')",
+            "TOMORROW": timedelta(days=1),
+            "Outcome": Outcome,
+            "Planned": Planned,
+            "TransactionAborted": TransactionAborted,
+            "call_service": self._service.call_service,
+            "call_with_retries": retry_blocking if configuration.is_sync else retry,
+            "coordinator": self.coordinator,
+            "current": current,
+            "events": events,
+            "idle_saga": self._sagas.idle,
+            "next_id": itertools.cycle(range(1, ACCOUNTS + 1)).__next__,
+            "run_as_step": self._sagas.run_as_step,
+            "sagas": self._sagas.sagas,
+            "suppress": suppress,
+            "__name__": "program",
+        }
+        if configuration.has_broker:
+            host = HandlerHost(
+                self.coordinator, events, configuration.is_sync, brokers, addresses["topic"]
+            )
+            self._names |= {
+                "run_as_handler": host.run_as_handler,
+                "run_as_batch": host.run_as_batch,
+            }
+
+    async def check(self, program):
+        """Run a program, and return its `Verdict`."""
+        model = Model(program, next(self._runs))
+        kinds = {type(node) for node in model.nodes.values()}
+        schedule = (ThreadSchedule if self.configuration.is_sync else TaskSchedule)(program)
+        tags = []
+        names = self._names | {
+            "INBOX": f"inbox-{model.run}",
+            "gather": schedule.gather,
+            "report": tags.append,
+            "run_in_task_group": schedule.run_in_task_group,
+            "start_tasks": schedule.start_tasks,
+            "take_turn": schedule.take_turn,
+        }
+        exec(compile(print_program(program, traced=True), "<program>", "exec"), names)
+        if syntax.CallService in kinds:
+            self._service.start(self.coordinator)
+        if syntax.Notify in kinds:
+            inbox = await self._sagas.inbox.with_id(names["INBOX"]).start()
+
+        if not await self._run(names["request"], Frame(model, model.outside), schedule):
+            return Verdict(model, [], [Disagreement("the program hangs")], spoils_world=True)
+
+        if syntax.Notify in kinds:
+            tags += await self._sagas.close_inbox(inbox)
+        tags += await self._sagas.list_enqueued(e.tag for e in model.effects if e.kind == "saga")
+        stored, leaks = await self._collect()
+        stored += [(tag, "", "") for tag in tags]
+        gc.collect(0)
+        leaked = [Disagreement(f"leak of {leak.partition(':')[0]}") for leak in leaks]
+        return Verdict(model, stored, leaked + model.compare(stored), spoils_world=bool(leaks))
+
+    async def _run(self, request, frame, schedule):
+        """Run a request and all its tasks. Return False if they do not end."""
+        loop = asyncio.get_running_loop()
+        if self.configuration.is_sync:
+            context = contextvars.Context()
+            running = loop.run_in_executor(self._request_thread, context.run, request, frame)
+        else:
+            running = loop.create_task(request(frame), context=contextvars.Context())
+        running.add_done_callback(lambda _: schedule.end_request())
+        for _ in range(STALLS_IN_A_HANG):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(STALL_SECONDS):
+                    await schedule.finished.wait()
+                running.exception()  # the model has seen it
+                return True
+            schedule.release_all()
+        return False
+
+    async def _collect(self):
+        """Return the stored rows and records once nothing is held, or else with the leaks."""
+        stored = []
+        leaks = []
+
+        def is_released():
+            leaks[:] = list_held(self.coordinator)
+            leaks.extend("a running request" for _ in self._service.running)
+            leaks.extend("a pooled connection" for each in self._engines if each.pool.checkedout())
+            for tables in () if leaks else self._tables:
+                items, held = tables.collect()
+                stored.extend(items)
+                leaks.extend(held)
+            return not leaks
+
+        with suppress(AssertionError):
+            await until(is_released, timeout=TIMEOUT / 2)
+        return stored, leaks
+
+
+async def retry(function):
+    """Call a function in the application's own retry loop."""
+    for remaining in reversed(range(ATTEMPTS)):
+        try:
+            return await function()
+        except Exception as error:
+            if not (remaining and retries.is_retryable(error)):
+                raise
+    return None
+
+
+def retry_blocking(function):
+    for remaining in reversed(range(ATTEMPTS)):
+        try:
+            return function()
+        except Exception as error:
+            if not (remaining and retries.is_retryable(error)):
+                raise
+    return None
