@@ -3,14 +3,14 @@
 .PHONY: help-all servers chromium constraints test-latest test-oldest stalls pythons demo-cluster \
 	demo-services log-speed log-scale cluster-scale exhaustive simulate ballots crash torture partitions \
 	sleeping-sagas waiting-orders order-latency consumer-rate consumer-lag queue-speed torture-sagas torture-workers \
-	relay-cost torture-schedules torture-consumers torture-lras soak tck powercuts leaks docs-serve job-cost whole-path
+	relay-cost torture-schedules torture-consumers torture-lras soak tck powercuts leaks docs-serve job-cost whole-path programs
 
 help-all:
 	@$(LIST_TARGETS) $(MAKEFILE_LIST)
 
 # The parts of `make test-long`. The last six run tests again on other server versions.
 LONG_PARTS := models crash crash-asyncpg crash-psycopg2 crash-mariadb soak soak-kafka torture \
-	released previous-release conformance cancellation overlaps postgres orm kafka-requests consuming kafka \
+	released previous-release conformance cancellation overlaps postgres orm programs kafka-requests consuming kafka \
 	operations other postgres-15 mysql crash-mysql etcd-current kafka-3.9 kafka-3.6
 
 ON_15 := $(addprefix tests/integration/postgres/,barriers diagnostics/test_postgres_preflight.py \
@@ -132,6 +132,10 @@ queue-speed: setup  ## SAGAS=1000: compare enqueued sagas with DBOS's queues; LO
 
 exhaustive: setup  ## model-check the protocol core with larger bounds
 	@$(BIN)/python -m tests.models.exhaustive
+
+programs: setup  ## PROGRAMS=100000 SEED=7 WORKERS=2 RELEASE=0.7.0: run generated user programs, and compare their results with a model
+	@$(BIN)/python -m tests.integration.programs --programs $(or $(PROGRAMS),5000) --seed $(or $(SEED),0) \
+	    $(if $(WORKERS),--workers $(WORKERS)) $(if $(RELEASE),--release $(RELEASE))
 
 simulate: setup  ## SEED=7 replays one simulated history, SEEDS=1000 runs that many; READERS=1 adds snapshots; SAGAS=1 simulates sagas, CHILDREN=1 child sagas and deploys
 	@$(BIN)/python -m tests.models.$(if $(CHILDREN),saga_simulation.children,$(if $(SAGAS),saga_)simulation) \

@@ -34,6 +34,7 @@ jobs:
           - overlaps
           - postgres
           - orm
+          - programs
           - kafka-requests
           - consuming
           - kafka

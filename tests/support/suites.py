@@ -77,6 +77,7 @@ MAIN = (
     "integration/postgres/transaction/test_round_trips.py",
     "integration/postgres/transaction/test_snapshot_totals.py",
     "integration/postgres/twophase/test_postgres_votes.py",
+    "integration/programs/",
     "integration/tasks/test_table.py::test_sample",
     "integration/visibility/test_successors.py::test_successors_see_their_rows*stuck",
     # Kafka
@@ -211,6 +212,7 @@ LONG_PARTS = {
     "overlaps": ("integration/overlaps/",),
     "postgres": ("integration/postgres/",),
     "orm": ("integration/differential/", "integration/django/", "integration/orm/"),
+    "programs": ("integration/programs/",),
     "kafka-requests": ("integration/kafka/test_late_requests.py",),
     "consuming": ("integration/kafka/consuming/",),
     "kafka": ("integration/kafka/",),

@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 
 from .campaign import Campaign, plan_jobs
+from .configuration import configure
 from .grammar import generate
 from .printer import print_program
 from .servers import Servers
@@ -26,6 +27,7 @@ def parse_arguments():
     parser.add_argument("--workers", type=int, default=os.cpu_count(), help="how many processes")
     parser.add_argument("--output", type=Path, help="the files' directory; by default a new one")
     parser.add_argument("--show", action="store_true", help="only print the first seed's program")
+    parser.add_argument("--release", help="a recorded release to run, such as 0.7.0")
     return parser.parse_args()
 
 
@@ -39,16 +41,16 @@ def main():
     arguments = parse_arguments()
     first = arguments.seed
     if arguments.show:
-        print(generate(first).configuration, print_program(generate(first)), sep="\n")
+        print(configure(first), print_program(generate(first, configure(first))), sep="\n")
         return 0
     output = arguments.output or Path(tempfile.mkdtemp(prefix="programs-"))
     output.mkdir(parents=True, exist_ok=True)
     seeds = range(first, first + arguments.programs)
     started = time.monotonic()
     printed = set()
-    with Servers() as servers, Campaign(servers, arguments.workers) as campaign:
+    with Servers() as servers, Campaign(servers, arguments.workers, arguments.release) as campaign:
         report = campaign.report
-        for job in campaign.follow(plan_jobs(seeds)):
+        for job in campaign.follow(plan_jobs(seeds, arguments.release)):
             for finding in report.findings:
                 if finding.disagreement not in printed:
                     printed.add(finding.disagreement)
@@ -66,6 +68,7 @@ def main():
     print_counts("Checked", report.counts)
     print_counts("Left undecided", report.undecided)
     print_counts("Programs with a refusal", report.refusals)
+    print_counts("Seconds of slow seeds", report.slow_seeds)
     print_counts("Repeated disagreements", report.repeats)
     return int(bool(report.findings))
 

@@ -21,16 +21,22 @@ from .servers import Servers
 WORKER = "tests.integration.programs.worker"
 
 
-def plan_jobs(seeds, **options):
+def plan_jobs(seeds, release=None, **options):
     """Return the jobs for a range of seeds. The options are attributes of `Job`."""
-    return [Job(block, configure(block.start), **options) for block in split_into_blocks(seeds)]
+    jobs = []
+    for block in split_into_blocks(seeds):
+        configuration = configure(block.start)
+        if release == "0.7.0":  # its outbox has neither consumers nor an order
+            configuration = replace(configuration, ordered=False, has_broker=False)
+        jobs.append(Job(block, configuration, **options))
+    return jobs
 
 
 class Campaign(ExitStack):
     """A context manager for worker processes, whose results accumulate in `report`.
 
     Args:
-        release: The directory of an installed release, to run in place of the current source.
+        release: A recorded release, such as `0.7.0`, to run in place of the current source.
     """
 
     def __init__(self, servers, workers=1, release=None):
@@ -42,6 +48,10 @@ class Campaign(ExitStack):
             self._idle.put(self.enter_context(start_worker(release)))
         self._threads = ThreadPoolExecutor(workers)
         self.callback(self._threads.shutdown, cancel_futures=True)
+
+    def clear(self):
+        """Forget the results so far."""
+        self.report = Report()
 
     def follow(self, jobs):
         """Run the jobs, and yield each one in order once `report` includes it."""
@@ -77,7 +87,7 @@ def start_worker(release):
         environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     else:
         command = versions.command("-P", "-m", WORKER)
-        environment = versions.environment(release, ROOT)
+        environment = versions.environment(versions.install_release(versions.HERE / release), ROOT)
     environment["PYTHONHASHSEED"] = "0"
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen(command, cwd=ROOT, env=environment, **pipes) as worker:
@@ -93,14 +103,14 @@ def ask(worker, job):
     return answer
 
 
-def plan_replay(program):
-    return [Job(range(1), program.configuration, program=program)]
+def plan_replay(program, planted_bug=None):
+    return [Job(range(1), program.configuration, planted_bug=planted_bug, program=program)]
 
 
-def replay(program):
+def replay(program, planted_bug=None):
     """Run one program on new servers, print its results, and return 1 if they are wrong."""
     with Servers() as servers, Campaign(servers) as campaign:
-        report = campaign.run(plan_replay(program))
+        report = campaign.run(plan_replay(program, planted_bug))
     print(*report.details, sep="\n")
     print(*(f"WRONG: {each.disagreement}" for each in report.findings), sep="\n")
     return int(bool(report.findings))

@@ -23,6 +23,7 @@ class Undecided(StrEnum):
     OUTLIVED = "a task outlived the transactional function"
     OTHER_TASK = "a savepoint was rolled back while another task used its connection"
     FAILED_SESSION = "an unplanned error interrupted a session with uncommitted changes"
+    LATE_CHANGE = "a before_commit callback changed a strict session, and did not call commit()"
     UNCOMMITTED_LISTENER = "a session with an after_commit listener never called commit()"
 
 
@@ -49,15 +50,18 @@ class Transaction:
 
     Attributes:
         real: The transaction that `current()` returned.
+        opener: The frame that called its function.
         caller: For a call to a service, the caller's transaction.
         must_abort: The reason why it may not commit, if there is one.
         exit: `returned` or `raised`, once its function has ended.
         runs: The number of times that its function ran, which is once for each record of a batch.
         handles: The sessions and connections that have joined it.
+        senders: Those that have run a statement in it.
         writers: The tasks that have written in it.
     """
 
     real: object = None
+    opener: object = None
     caller: Transaction | None = None
     committed: bool = False
     has_ended: bool = False
@@ -67,6 +71,7 @@ class Transaction:
     joined_functions: int = 0
     open_savepoints: int = 0
     handles: set = field(default_factory=set)
+    senders: set = field(default_factory=set)
     writers: set = field(default_factory=set)
 
     @property
@@ -82,6 +87,7 @@ class Handle:
         owner: For the connection to which a session is bound, that session.
         in_block: True while its `begin()` block is open.
         is_broken: True after a failed flush, so that SQLAlchemy may reject its further use.
+        has_left_transaction: True once a global transaction that it had joined has ended.
         history: Circumstances that may have affected its tenant.
     """
 
@@ -90,6 +96,7 @@ class Handle:
     owner: Handle | None = None
     in_block: bool = False
     is_broken: bool = False
+    has_left_transaction: bool = False
     enlisted_in: Transaction | None = None
     effects: list = field(default_factory=list)
     history: set = field(default_factory=set)
@@ -133,7 +140,8 @@ class Effect:
     tenant_circumstances: set = field(default_factory=set)
 
     def leave_undecided(self, reason):
-        self.undecided = self.undecided or reason
+        if self.undecided in (None, Undecided.OUTLIVED):
+            self.undecided = reason
 
     def drop(self):
         self.state = State.DROPPED
@@ -141,6 +149,8 @@ class Effect:
     def expect(self):
         """Return whether it must be stored, or the reason why that is undecided."""
         if self.frame.transaction.is_stored:
+            if self.undecided is Undecided.OUTLIVED and self.state is State.KEPT:
+                return True  # either with the transaction or on its own
             return self.undecided or self.state is State.KEPT
         return self.undecided if self.may_commit_alone else False
 

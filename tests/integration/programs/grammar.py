@@ -11,7 +11,6 @@ import random
 from dataclasses import dataclass, replace
 
 from . import syntax
-from .configuration import configure
 from .syntax import CONNECTION, ORM, PROVIDED, SESSION
 
 STATEMENTS = {
@@ -312,7 +311,10 @@ class Generator:
 
         if not scope.is_active or not (access := self.choose_access(scope, has_savepoints)):
             return []
-        inner = replace(scope, held=(*scope.held, access[0]))
+        held = [access[0]]
+        if access[0] == SESSION and not self.configuration.auto_enlist:  # it is the enlisted one
+            held += [each.variable for each in scope.sessions]
+        inner = replace(scope, held=(*scope.held, *held))
         body = [self.write(inner, *access)] if self.chance(0.4) else []
         if not fails or self.chance(0.6):
             body += self.block(inner, 2)
@@ -397,6 +399,8 @@ class Generator:
     def make_listener(self, scope):
         if not scope.is_active or scope.place != "body" or self.configuration.is_django:
             return []
+        if scope.sessions and not self.configuration.auto_enlist:
+            return []  # `session()` is the enlisted one, whose listener would outlive the attempt
         access = self.choose_access(self.callback_scope(scope), lambda via, _: via.startswith("s"))
         body = [self.new(syntax.Write, *access, "add")]
         return [self.new(syntax.Listener, self.choose_database(), body=body)]
@@ -410,10 +414,10 @@ class Generator:
         return [self.new(syntax.AfterCommit, self.choose_database() * is_on_commit, body=body)]
 
 
-def generate(seed):
+def generate(seed, configuration):
     """Return the seed's first program that is small enough."""
     for attempt in itertools.count():
-        program = Generator(f"{seed}.{attempt}", configure(seed)).make_program()
+        program = Generator(f"{seed}.{attempt}", configuration).make_program()
         if sum(1 for _ in syntax.walk(program)) <= MAX_STATEMENTS:
             return program
     raise AssertionError("unreachable")

@@ -55,6 +55,7 @@ class Report:
         counts: The transactions and the checked effects.
         undecided: The effects that were not checked, by their reason.
         refusals: The programs in which Syncpoint raised each of its own errors.
+        slow_seeds: The seconds of each program that seems to have waited for a timeout.
         details: For a job's own program, its results and tracebacks.
     """
 
@@ -64,6 +65,7 @@ class Report:
     counts: Counter = field(default_factory=Counter)
     undecided: Counter = field(default_factory=Counter)
     refusals: Counter = field(default_factory=Counter)
+    slow_seeds: Counter = field(default_factory=Counter)
     details: list = field(default_factory=list)
 
     def add(self, other):
@@ -73,6 +75,7 @@ class Report:
         self.undecided += other.undecided
         self.refusals += other.refusals
         self.repeats += other.repeats
+        self.slow_seeds += other.slow_seeds
         self.details += other.details
         distinct = {}
         for finding in sorted(self.findings + other.findings, key=lambda each: each.seed):

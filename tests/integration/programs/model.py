@@ -22,6 +22,7 @@ from .syntax import ORM, PROVIDED, SESSION
 from .tenants import Setting, list_allowed_tenants
 
 IMMEDIATE_FAILURES = ("bad", "conflict")
+IN_CALLBACK = "in a before_commit callback"
 JOINING = ("required", "supports", "mandatory")
 STARTING = ("required", "requires_new")
 UNCOMMITTED = (State.PENDING, State.SENT)
@@ -60,7 +61,8 @@ class Model:
             is_broken = any(each.is_broken for each in frame.sessions)
             if not (is_expected or follows_failure or is_broken):
                 kind = f"puzzling {errors.summarize(error)}"
-                self.disagree(kind, f"statement {node.number} raised {error!r}")
+                places = {"after the function's end"} if frame.is_late else set()
+                self.disagree(kind, f"statement {node.number} raised {error!r}", places)
             self.errors.append(error)
 
     def compare(self, stored):
@@ -176,6 +178,9 @@ class Frame:
         if handle is None:
             self.model.is_invalid = True
             return Handle(node.via, node.db)
+        self.model.is_invalid |= bool(handle.owner) and "in requires_new" not in self.circumstances
+        if isinstance(node, syntax.Commit | syntax.Rollback):
+            self.model.is_invalid |= any(each.handle is handle for each in self.savepoints)
         needs_enlist = self.is_active and not self.model.configuration.auto_enlist
         if needs_enlist and not isinstance(node, syntax.Enlist):
             self.model.is_invalid |= handle.enlisted_in is not self.transaction
@@ -195,7 +200,6 @@ class Frame:
             self.model.settings, self.transaction, handle, effect.db
         )
         effect.tenant_circumstances = self.circumstances | (handle.owner or handle).history
-        handle.history.discard("after an empty commit")
         if self.task is not None:
             effect.details |= {each.tenant for each in self.model.settings}
         self.check_lateness(effect)
@@ -210,11 +214,13 @@ class Frame:
         effect.leave_undecided(Undecided.OUTLIVED)
 
     @contextmanager
-    def using(self, handle, *, flushes=True, may_fail=False):
+    def using(self, handle, *, flushes=True, runs_sql=False, may_fail=False):
         """Surround the use of a session, which joins the transaction and may flush first."""
         flushed = handle.list_effects(State.PENDING) if flushes else []
         if self.is_active:
             self.transaction.handles.add(handle)
+        if flushed or runs_sql:
+            self.transaction.senders.add(handle)
         for effect in flushed:
             self.send(effect)
         try:
@@ -300,16 +306,19 @@ class Frame:
     def on_write(self, node, execution):
         handle = self.find_handle(node)
         is_deferred = node.how != "sql" and node.via != ORM
+        runs_sql = node.how in ("sql", "update")
         fails_now = execution.tag in IMMEDIATE_FAILURES and not is_deferred
         if node.how == "loaded":  # the new value replaces one that has not been flushed
             for earlier in handle.list_effects(State.PENDING):
                 if f"-t{node.number}." in earlier.tag:
                     earlier.drop()
         with (
-            self.using(handle, flushes=node.how in ("sql", "update"), may_fail=fails_now),
+            self.using(handle, flushes=runs_sql, runs_sql=runs_sql, may_fail=fails_now),
             self.producing("row", execution, State.PENDING, handle=handle, db=node.db) as effect,
         ):
             handle.effects.append(effect)
+            if handle.in_block and handle.has_left_transaction and not self.is_active:
+                effect.circumstances.add("after a call in begin()")
             if handle.enlisted_in is not None:
                 effect.circumstances.add("enlisted")
             if is_deferred:
@@ -331,15 +340,16 @@ class Frame:
             self.transaction.must_abort = "a statement failed outside any savepoint"
 
     def on_read(self, node, _):
-        return self.using(self.find_handle(node))
+        return self.using(self.find_handle(node), runs_sql=True)
 
-    on_flush = on_read
+    def on_flush(self, node, _):
+        return self.using(self.find_handle(node))
 
     @contextmanager
     def on_set_tenant(self, node, _):
         handle = self.find_handle(node)
         setting = Setting(f"é{node.number}", handle, node.db, self.transaction, not self.is_active)
-        with self.using(handle):
+        with self.using(handle, runs_sql=True):
             self.model.settings.append(setting)
             yield
         is_autocommit = node.via == ORM and not (self.is_active or self.savepoints)
@@ -351,11 +361,10 @@ class Frame:
     @contextmanager
     def on_commit(self, node, _):
         handle = self.find_handle(node)
-        is_empty = not any(each.frame.transaction is self.transaction for each in handle.effects)
         with self.using(handle):
             yield
         self.keep(handle)
-        if is_empty and self.is_active:
+        if self.is_active and handle not in self.transaction.senders:
             handle.history.add("after an empty commit")
 
     @contextmanager
@@ -432,7 +441,7 @@ class Frame:
                 effect.drop()
                 if keeps_writes:
                     effect.leave_undecided(Undecided.UNCOMMITTED_LISTENER)
-            elif keeps_writes:
+            elif keeps_writes and not self.is_late:
                 effect.state = State.KEPT
         self.discard(handle)
 
@@ -529,7 +538,7 @@ class Frame:
         @contextmanager
         def enter_body():
             try:
-                yield self.within("in a before_commit callback", savepoints=(), is_joined=False)
+                yield self.within(IN_CALLBACK, savepoints=(), is_joined=False)
             except Exception:
                 self.transaction.must_abort = "a before_commit callback raised"
                 raise
@@ -540,8 +549,13 @@ class Frame:
     on_listener = on_before_commit
 
     def on_after_commit(self, node, execution):
-        outside = Frame(self.model, self.model.outside, is_in_call=True)
-        execution.enter_body = lambda: nullcontext(outside.within("in an after_commit callback"))
+        def enter_body():
+            caller = replace(self.transaction.opener, sessions=(), is_in_call=True)
+            if current() is None:
+                caller = replace(caller, transaction=self.model.outside, savepoints=())
+            return nullcontext(caller.within("in an after_commit callback"))
+
+        execution.enter_body = enter_body
         return self.producing("callback", execution, db=node.db)
 
     # Transactions.
@@ -590,6 +604,9 @@ class Frame:
         transaction = self.transaction
         transaction.has_ended = True
         for handle in transaction.handles:
+            handle.has_left_transaction = True
+            if not transaction.committed and handle not in transaction.senders:
+                handle.history.add("after an abort before its first statement")
             is_kept = transaction.committed and self.commits_by_itself(handle)
             for effect in handle.list_effects(*UNCOMMITTED):
                 if effect.frame.is_active and effect.frame.transaction is not transaction:
@@ -601,6 +618,8 @@ class Frame:
                         self.send(effect)
                     effect.state = State.KEPT
                 else:
+                    if IN_CALLBACK in effect.circumstances and effect.state is State.PENDING:
+                        effect.leave_undecided(Undecided.LATE_CHANGE)
                     effect.drop()
 
 
@@ -688,7 +707,7 @@ class RunningCall:
 
     def _begin_attempt(self, real):
         frame = self.frame
-        transaction = Transaction(real)
+        transaction = Transaction(real, frame)
         circumstances = frame.circumstances
         if frame.is_active:
             circumstances |= {"in requires_new"}

@@ -22,13 +22,14 @@ CHEAP = {
 
 
 class Servers(ExitStack):
-    """A context manager. `brokers` can return a running broker, in place of a new one."""
+    """A context manager. `get_brokers` returns a running broker, in place of a new one."""
 
-    def __init__(self, brokers=None):
+    def __init__(self, get_brokers=None):
         super().__init__()
         ProcessGroup.parent = find_memory_directory()
         self._lock = threading.Lock()
-        self._running = {"kafka": brokers} if brokers else {}
+        self._running = {}
+        self._get_brokers = get_brokers or (lambda: self._start("kafka", VersionedBrokers))
 
     @contextmanager
     def lend(self, configuration):
@@ -45,7 +46,7 @@ class Servers(ExitStack):
             if configuration.layout == "own-log":
                 addresses["log"] = databases.enter_context(self._lend_postgres_database(True))
             if configuration.has_broker:
-                brokers = self._start("kafka", VersionedBrokers)
+                brokers = self._get_brokers()
                 addresses["brokers"] = brokers.bootstrap_servers
                 addresses["topic"] = kafka.new_topic(brokers)
             yield addresses

@@ -93,7 +93,7 @@ def _substitute(parent, target, replacement):
 
 def describe(verdict):
     """Return the lines that compare a run's result with the model."""
-    lines = [f"Expected: {each.detail or 'no ' + each.kind}" for each in verdict.disagreements]
+    lines = [f"Wrong: {each.detail or each.kind}" for each in verdict.disagreements]
     lines.append(f"Stored (tag, database, tenant or header): {verdict.stored}")
     return lines + [f"Raised: {summarize(error)}" for error in verdict.model.errors]
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from .effects import Handle, Transaction
+from .syntax import ORM
 
 NO_TENANT = ""
 
@@ -42,7 +43,8 @@ def list_allowed_tenants(settings, transaction, handle, db):
     settings = [each for each in settings if each.db == db]
     early = [each for each in settings if each.is_early]
     own = [each for each in early if each.handle is owner]
-    foreign = {each.tenant for each in early if each.handle in sharers - {owner}}
+    shared = [each for each in early if each.handle in sharers or each.handle.via == ORM]
+    foreign = {each.tenant for each in shared if each.handle is not owner}
     own_tenants = {each.tenant for each in own}
 
     allowed = set()

@@ -12,25 +12,33 @@ import importlib
 import os
 import pickle
 import sys
+import time
 import traceback
-from dataclasses import replace
 
 from . import errors
 from .grammar import generate
 from .jobs import Finding, Report
 from .shrinker import describe, print_file, shrink
-from .world import open_world
+from .world import STALL_SECONDS, open_world
 
 PRELOADED = (
     "aiomysql",
     "asyncmy",
     "asyncpg",
+    "django.db.backends.postgresql.base",
+    "django.urls",
+    "django.utils.log",
     "psycopg2",
     "sqlalchemy.dialects.mysql",
     "sqlalchemy.dialects.postgresql",
     "syncpoint.coordinator.log.postgresql",
+    "syncpoint.coordinator.members.kv",
     "syncpoint.participants.orm.django.connections",
     "syncpoint.participants.orm.sqlalchemy.auto_enlist",
+    "syncpoint.participants.orm.sqlalchemy.explicit_enlist",
+    "syncpoint.participants.orm.sqlalchemy.unenlisted",
+    "syncpoint.participants.postgres.orm.asyncpg_adapter",
+    "uvicorn.protocols.http.auto",
 )
 """Modules that each child would otherwise import on first use."""
 
@@ -43,8 +51,11 @@ async def run_job(job):
         if job.planted_bug:
             job.planted_bug()
         for seed in job.seeds:
-            program = job.program or replace(generate(seed), configuration=job.configuration)
+            program = job.program or generate(seed, job.configuration)
+            started = time.monotonic()
             verdict = await world.check(program)
+            if (seconds := time.monotonic() - started) > STALL_SECONDS:
+                report.slow_seeds[seed] = round(seconds)
             report.programs += 1
             count_results(report, verdict)
             if job.program:

@@ -1,0 +1,140 @@
+"""Generated programs store what the manual promises, and the generator finds known faults."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.tools import ROOT
+
+from . import syntax
+from .campaign import Campaign, plan_jobs, plan_replay
+from .configuration import BLOCK, ROTATION, configure
+from .grammar import generate
+from .known_faults import FAULTS, MAX_PROGRAMS, skip_before_commit_callbacks
+from .printer import print_program
+from .servers import Servers
+
+SAMPLE_SIZE = 40
+"""The number of seeds from each block of the sample."""
+SAMPLE_BLOCKS = (0, 1, 3, 4, 5, 6, 8, 11, 21)
+MYSQL_BLOCKS = (2, 16)
+LONG_PROGRAMS = 30_000
+LONG_BATCH = 500
+
+
+@pytest.fixture(scope="module")
+def servers(kafka_brokers):
+    with Servers(kafka_brokers.start) as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def shared_campaign(servers):
+    with Campaign(servers) as running:
+        yield running
+
+
+@pytest.fixture
+def campaign(shared_campaign):
+    shared_campaign.clear()
+    return shared_campaign
+
+
+def describe_block(block):
+    configuration = configure(block * BLOCK)
+    return f"{configuration.stack}-{configuration.auto_enlist}-{configuration.layout}"
+
+
+def sample(block):
+    return range(block * BLOCK, block * BLOCK + SAMPLE_SIZE)
+
+
+def check(campaign, seeds):
+    report = campaign.run(plan_jobs(seeds))
+    assert not report.findings, "\n".join(finding.source for finding in report.findings)
+    assert report.programs == len(seeds)
+    # The model accepts any refusal, so it would also accept a product that commits nothing.
+    assert report.counts["commits"] > report.counts["transactions"] / 4
+    assert report.counts["rows stored"] > len(seeds) / 2
+
+
+@pytest.mark.parametrize("block", SAMPLE_BLOCKS + MYSQL_BLOCKS, ids=describe_block)
+def test_sample_agrees_with_the_model(campaign, block):
+    check(campaign, sample(block))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("first", range(0, LONG_PROGRAMS, LONG_BATCH))
+def test_programs_agree_with_the_model(campaign, first):
+    check(campaign, range(first, first + LONG_BATCH))
+
+
+def test_sample_has_every_stack_and_statement():
+    seeds = [seed for block in SAMPLE_BLOCKS for seed in sample(block)]
+    programs = [generate(seed, configure(seed)) for seed in seeds]
+    assert {each.configuration.stack for each in programs} == {stack for stack, _ in ROTATION}
+    kinds = {type(node) for program in programs for node in syntax.walk(program)}
+    classes = [*syntax.Node.__subclasses__(), *syntax.Access.__subclasses__()]
+    assert kinds == set(classes) - {syntax.Access}
+
+
+def test_deep_program_compiles():
+    body = (syntax.Write(0, syntax.SESSION, "a"),)
+    for number in range(1, 16):
+        body = (syntax.Savepoint(number, syntax.SESSION, "a", body),)
+    compile(print_program(syntax.Program(configure(0), body), traced=True), "program", "exec")
+
+
+def test_lost_flush_is_found_and_shrunk(campaign):
+    jobs = plan_jobs(range(6), planted_bug=skip_before_commit_callbacks)
+    findings = campaign.run(jobs).findings
+    lost = [each for each in findings if each.disagreement.kind == "missing row"]
+    assert min(len(list(syntax.walk(each.program))) for each in lost) <= 3
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", FAULTS)
+def test_fault_of_a_release_is_found(servers, name):
+    fault = FAULTS[name]
+    jobs = [
+        job
+        for job in plan_jobs(range(MAX_PROGRAMS), fault.release, is_wanted=fault.matches)
+        if job.configuration.has_engine and job.configuration.auto_enlist in fault.modes
+    ]
+    with Campaign(servers, release=fault.release) as faulty:
+        for job in jobs:
+            if faulty.run([job]).findings:
+                break
+    assert faulty.report.findings, f"not found in {MAX_PROGRAMS} programs"
+    finding = faulty.report.findings[0]
+    print(f"{name}: found after {finding.seed + 1} programs\n{finding.source}")
+    with Campaign(servers, release=fault.repaired_in) as repaired:
+        assert not repaired.run(plan_replay(finding.program)).findings
+
+
+@pytest.mark.long
+def test_written_file_fails_only_while_the_fault_is_present(campaign, tmp_path):
+    jobs = plan_jobs(range(6), planted_bug=skip_before_commit_callbacks)
+    path = tmp_path / "finding.py"
+    source = campaign.run(jobs).findings[0].source
+    path.write_text(source, encoding="utf-8")
+    assert run_file(path) == 0
+    planted = "from tests.integration.programs.known_faults import skip_before_commit_callbacks"
+    path.write_text(
+        source.replace(
+            "raise SystemExit(replay(PROGRAM))", f"{planted} as bug\n    exit(replay(PROGRAM, bug))"
+        ),
+        encoding="utf-8",
+    )
+    assert run_file(path) == 1
+
+
+def run_file(path):
+    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    result = subprocess.run([sys.executable, path], env=environment, capture_output=True, text=True)
+    assert "Stored" in result.stdout, result.stderr
+    return result.returncode
