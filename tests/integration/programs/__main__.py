@@ -1,4 +1,4 @@
-"""Run generated programs, and write each distinct disagreement with the model as a runnable file."""
+"""Run generated programs, and write each distinct disagreement with the model to a file."""
 
 from __future__ import annotations
 

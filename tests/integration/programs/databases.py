@@ -89,7 +89,7 @@ class PostgresTables:
         """
 
     def collect(self):
-        """Delete all rows and records. Return each one's tag, database and detail, and the leaks."""
+        """Delete all rows and records. Return their tags, databases and details, and leaks."""
         leaks, items, records = self._connection.execute(self._query, prepare=True).fetchone()
         stored = [(tag, self._db, tenant) for tag, tenant in items or ()]
         stored += [(value.decode(), self._db, header) for value, header in records or ()]

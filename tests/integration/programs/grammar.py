@@ -133,7 +133,9 @@ class Generator:
             body = [self.new(syntax.Savepoint, ORM, "a", body=view)]  # as with ATOMIC_REQUESTS
         else:
             body = self.make_caught_call(Scope())
-        overlap = self.random.choice([0.0, 0.0, 0.5] if configuration.is_sync else [0.0, 0.5, 1.0])
+        overlap = self.random.choice(
+            [0.0, 0.0, 0.5] if configuration.is_sync else [0.0, 0.5, 1.0, 1.0]
+        )
         return syntax.Program(configuration, tuple(body), self.random.randrange(1000), overlap)
 
     def fill_request(self, scope):
@@ -305,7 +307,7 @@ class Generator:
         failure = self.make_failure(scope) if self.chance(0.6) else []
         return [self.new(syntax.Catch, body=self.block(scope, 2) + failure)]
 
-    def make_savepoint(self, scope, fails=False):
+    def make_savepoint(self, scope, fails=False, most=2):
         def has_savepoints(via, db):
             return via != CONNECTION or not self.configuration.is_mysql(db)
 
@@ -316,14 +318,16 @@ class Generator:
             held += [each.variable for each in scope.sessions]
         inner = replace(scope, held=(*scope.held, *held))
         body = [self.write(inner, *access)] if self.chance(0.4) else []
-        if not fails or self.chance(0.6):
-            body += self.block(inner, 2)
-        if fails:
+        if most and (not fails or self.chance(0.7)):
+            body += self.block(inner, most)
+        if fails and not body:
+            body.append(self.write(inner, *access, failure="bad"))
+        elif fails:
             body.append(self.failure(inner, access))
         return [self.new(syntax.Savepoint, *access, body=body)]
 
-    def make_guarded_savepoint(self, scope):
-        savepoint = self.make_savepoint(scope, fails=True)
+    def make_guarded_savepoint(self, scope, most=2):
+        savepoint = self.make_savepoint(scope, fails=True, most=most)
         return savepoint and [self.new(syntax.Catch, body=savepoint)]
 
     def make_send(self, scope):
@@ -381,10 +385,17 @@ class Generator:
     def fill_task(self, scope, is_first):
         may_open = self.configuration.auto_enlist or is_first  # a database enlists only one session
         if self.configuration.has_engine and may_open and not scope.sessions and self.chance(0.8):
-            return self.open_session(scope, lambda inner: self.block(inner, 2))
+            return self.open_session(scope, self.make_task_steps)
         if not may_open and not self.configuration.has_connection("a"):
             return self.make_send(scope)
-        return self.block(scope, 2)
+        return self.make_task_steps(scope)
+
+    def make_task_steps(self, scope):
+        """Prefer the shortest races for a connection, since any further step tends to abort."""
+        choice = self.random.random()
+        if choice < 0.25:
+            return self.make_guarded_savepoint(scope, most=0)
+        return self.make_write(scope) if choice < 0.5 else self.block(scope, 2)
 
     def callback_scope(self, scope):
         """Return the scope of a callback, which runs after the function's own sessions close."""

@@ -23,6 +23,7 @@ class Job:
         addresses: The result of `Servers.lend`.
         known: The disagreements that are only counted, because they have been shrunk.
         is_wanted: Selects the disagreements to report.
+        selects: Selects the programs to run. The others are counted as if they had run.
         planted_bug: A function that breaks Syncpoint in the worker.
         program: A program to run, unshrunk, in place of the seed's.
     """
@@ -32,6 +33,7 @@ class Job:
     addresses: dict = field(default_factory=dict)
     known: tuple = ()
     is_wanted: Callable = accept_any
+    selects: Callable = accept_any
     planted_bug: Callable | None = None
     program: Program | None = None
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
+from . import syntax
 from .model import IN_CALLBACK
 
 MAX_PROGRAMS = 5000
@@ -29,15 +31,13 @@ class KnownFault:
     """The disagreement by which a fault shows.
 
     Attributes:
-        repaired_in: The next release, or None for the current source.
-        modes: The values of `auto_enlist` under which an engine has the fault.
+        may_show_in: Returns False for a program that lacks the features, and so need not run.
     """
 
     release: str
-    repaired_in: str | None
-    modes: tuple
     kind: str
     circumstances: tuple
+    may_show_in: Callable
 
     def matches(self, disagreement):
         """Return True if a disagreement has this fault's circumstances, and those of no other."""
@@ -47,35 +47,66 @@ class KnownFault:
         return is_kind and needed <= disagreement.circumstances and not has_other_cause
 
 
-_AUTO = ("strict", True)
-_ANY = (*_AUTO, False)
+def has(program, *kinds):
+    return set(kinds) <= {type(node) for node in syntax.walk(program)}
+
+
+def has_retry(program):
+    return any(getattr(node, "retry", "") for node in syntax.walk(program))
+
+
+def has_savepoint_and_tasks(program):
+    return has(program, syntax.Savepoint, syntax.Task)
+
+
+def has_callback(program):
+    return has(program, syntax.BeforeCommit) or has(program, syntax.Listener)
+
+
+def has_tenant_and_retry(program):
+    return has(program, syntax.SetTenant) and has_retry(program)
+
+
+def has_tenant_and_savepoint(program):
+    return has(program, syntax.SetTenant, syntax.Savepoint)
+
+
+def has_enlist_and_tasks(program):
+    return has(program, syntax.Enlist, syntax.Task)
+
 
 FAULTS = {
     "write that waits behind a savepoint": KnownFault(
-        "0.8.0", None, _AUTO, "missing row", ("during another session's savepoint", "in a task")
+        "0.8.0",
+        "missing row",
+        ("during another session's savepoint", "in a task"),
+        has_savepoint_and_tasks,
     ),
     "change from before a retried call": KnownFault(
-        "0.8.0", None, _ANY, "missing row", ("before the call", _RETRY)
+        "0.8.0", "missing row", ("before the call", _RETRY), has_retry
     ),
     "object added by a before_commit callback": KnownFault(
-        "0.8.0", None, _ANY, "missing row", (IN_CALLBACK, "unflushed")
+        "0.8.0", "missing row", (IN_CALLBACK, "unflushed"), has_callback
     ),
     "tenant in a retry after an empty commit": KnownFault(
-        "0.8.0", None, _AUTO, "wrong tenant", (_EMPTY_COMMIT, _RETRY)
+        "0.8.0", "wrong tenant", (_EMPTY_COMMIT, _RETRY), has_tenant_and_retry
     ),
     "tenant after an abort before the first statement": KnownFault(
-        "0.7.0", "0.8.0", _AUTO, "wrong tenant", (_EARLY_ABORT, _RETRY)
+        "0.7.0", "wrong tenant", (_EARLY_ABORT, _RETRY), has_tenant_and_retry
     ),
     "tenant after another session's savepoint": KnownFault(
-        "0.7.0", "0.8.0", _AUTO, "wrong tenant", (_OTHER_SAVEPOINT,)
+        "0.7.0", "wrong tenant", (_OTHER_SAVEPOINT,), has_tenant_and_savepoint
     ),
     "tenants of two databases in a retry": KnownFault(
-        "0.7.0", "0.8.0", _AUTO, "wrong tenant", ("on two databases", _RETRY)
+        "0.7.0", "wrong tenant", ("on two databases", _RETRY), has_tenant_and_retry
     ),
     "commit through an enlisted session after an abort": KnownFault(
-        "0.7.0", "0.8.0", (False,), "extra row", ("enlisted", "after the function's end")
+        "0.7.0", "extra row", ("enlisted", "after the function's end"), has_enlist_and_tasks
     ),
 }
+
+REPAIRED_IN = {"0.7.0": "0.8.0", "0.8.0": None}
+"""The release that follows each of those, or None for the current source."""
 
 
 def skip_before_commit_callbacks():

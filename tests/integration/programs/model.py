@@ -192,7 +192,7 @@ class Frame:
         return not handle.is_own or not is_strict or handle.in_block
 
     def send(self, effect):
-        """Record that a row is on its way to the server, in this transaction and these savepoints."""
+        """Record that a row is on its way to the server, in this transaction."""
         handle = effect.handle
         effect.frame = self
         effect.state = State.SENT if handle.is_own else State.KEPT

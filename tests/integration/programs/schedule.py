@@ -2,8 +2,8 @@
 
 Each task waits for its turn before each step. Once all are waiting, the one whose step has the
 lowest rank continues. Others may start directly after it, so that their statements wait for the
-shared connection while its own runs. Tasks then race in the same way in each run. Threads do so only
-if their steps do not overlap.
+shared connection while its own runs. Tasks then race in the same way in each run. Threads do so
+only if their steps do not overlap.
 
 A rank depends only on the seed and the statement, so the order survives the removal of others.
 """

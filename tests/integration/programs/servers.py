@@ -33,7 +33,7 @@ class Servers(ExitStack):
 
     @contextmanager
     def lend(self, configuration):
-        """Yield the URLs of new databases `a`, `b` and `log`, and the `brokers` and their `topic`."""
+        """Yield the URLs of new databases `a`, `b` and `log`, and `brokers` with a `topic`."""
         with ExitStack() as databases:
             addresses = {}
             for db in configuration.databases:
@@ -72,7 +72,7 @@ class Servers(ExitStack):
 
     @contextmanager
     def _lend_mysql_database(self):
-        """Yield a database that is not dropped afterwards, since a leaked branch would block that."""
+        """Yield a database that is not dropped, since a leaked branch would block that."""
         server = self._start("mysql", mysql.new_server)
         name = f"t{secrets.token_hex(6)}"
         yield server.create_database(name)

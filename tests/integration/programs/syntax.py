@@ -195,7 +195,7 @@ class Concurrently(Node):
     """Run tasks or threads.
 
     Attributes:
-        how: A `group` waits for all of them, `gather` until the first failure, and `start` for none.
+        how: A `group` waits for all, `gather` until the first failure, and `start` for none.
     """
 
     how: str = "group"

@@ -14,7 +14,7 @@ from . import syntax
 from .campaign import Campaign, plan_jobs, plan_replay
 from .configuration import BLOCK, ROTATION, configure
 from .grammar import generate
-from .known_faults import FAULTS, MAX_PROGRAMS, skip_before_commit_callbacks
+from .known_faults import FAULTS, MAX_PROGRAMS, REPAIRED_IN, skip_before_commit_callbacks
 from .printer import print_program
 from .servers import Servers
 
@@ -100,19 +100,15 @@ def test_lost_flush_is_found_and_shrunk(campaign):
 @pytest.mark.parametrize("name", FAULTS)
 def test_fault_of_a_release_is_found(servers, name):
     fault = FAULTS[name]
-    jobs = [
-        job
-        for job in plan_jobs(range(MAX_PROGRAMS), fault.release, is_wanted=fault.matches)
-        if job.configuration.has_engine and job.configuration.auto_enlist in fault.modes
-    ]
+    options = {"is_wanted": fault.matches, "selects": fault.may_show_in}
     with Campaign(servers, release=fault.release) as faulty:
-        for job in jobs:
-            if faulty.run([job]).findings:
+        for job in plan_jobs(range(MAX_PROGRAMS), fault.release, **options):
+            if job.configuration.has_engine and faulty.run([job]).findings:
                 break
     assert faulty.report.findings, f"not found in {MAX_PROGRAMS} programs"
     finding = faulty.report.findings[0]
     print(f"{name}: found after {finding.seed + 1} programs\n{finding.source}")
-    with Campaign(servers, release=fault.repaired_in) as repaired:
+    with Campaign(servers, release=REPAIRED_IN[fault.release]) as repaired:
         assert not repaired.run(plan_replay(finding.program)).findings
 
 

@@ -52,11 +52,13 @@ async def run_job(job):
             job.planted_bug()
         for seed in job.seeds:
             program = job.program or generate(seed, job.configuration)
+            report.programs += 1
+            if not job.selects(program):
+                continue
             started = time.monotonic()
             verdict = await world.check(program)
             if (seconds := time.monotonic() - started) > STALL_SECONDS:
                 report.slow_seeds[seed] = round(seconds)
-            report.programs += 1
             count_results(report, verdict)
             if job.program:
                 report.details = describe(verdict) + list_tracebacks(verdict)
