@@ -95,7 +95,13 @@ class Schedule:
 class TaskSchedule(Schedule):
     async def take_turn(self, number):
         started = self._loop.create_future()
-        turn = self._wait_for_turn(number, lambda: started.done() or started.set_result(None))
+
+        def start():
+            if not started.done():
+                started.set_result(None)
+
+        # Deferred, or else the last task to arrive would overtake those of a lower rank.
+        turn = self._wait_for_turn(number, lambda: self._loop.call_soon(start))
         try:
             await started
         finally:

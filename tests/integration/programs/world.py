@@ -15,7 +15,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
+from pathlib import Path
 
+import syncpoint
 from syncpoint import Coordinator, Outcome, Settings, TransactionAborted
 from syncpoint.coordinator.transaction import retries
 from syncpoint.coordinator.transaction.context import current
@@ -23,6 +25,7 @@ from syncpoint.kafka import Kafka
 from syncpoint.schema import schema_statements
 from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.held_resources import list_held
+from tests.support.tools import ROOT
 from tests.support.waiting import until
 
 from . import syntax
@@ -40,6 +43,8 @@ TIMEOUT = 20.0
 STALL_SECONDS = 2.0
 STALLS_IN_A_HANG = 40
 ATTEMPTS = 3
+IS_CURRENT_SOURCE = Path(syncpoint.__file__).parents[1] == ROOT
+"""False for a recorded release, whose private attributes `list_held` does not know."""
 
 
 @dataclass
@@ -183,7 +188,7 @@ class World:
         leaks = []
 
         def is_released():
-            leaks[:] = list_held(self.coordinator)
+            leaks[:] = list_held(self.coordinator) if IS_CURRENT_SOURCE else []
             leaks.extend("a running request" for _ in self._service.running)
             leaks.extend("a pooled connection" for each in self._engines if each.pool.checkedout())
             for tables in () if leaks else self._tables:
