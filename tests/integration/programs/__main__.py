@@ -59,7 +59,7 @@ def main():
                     print(
                         f"after {finding.seed - first + 1} programs: {finding.disagreement}: {path}"
                     )
-            if job.seeds.stop % PROGRESS_PERIOD == 0 or job.seeds.stop == seeds.stop:
+            if job.seeds.stop % PROGRESS_PERIOD < len(job.seeds) or job.seeds.stop == seeds.stop:
                 print(
                     f"{report.programs} programs in {time.monotonic() - started:.0f} s, "
                     f"{len(printed)} distinct disagreements; continue with seed {job.seeds.stop}"

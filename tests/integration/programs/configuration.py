@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 from dataclasses import dataclass
 
 BLOCK = 100
+SHORT_BLOCKS = 100
+LONG_BLOCK = 400
+"""The first blocks are short, to reach every stack soon. Later ones spread the cost of a world."""
 
 ROTATION = (
     ("sqlalchemy-asyncpg", "strict"),
@@ -82,9 +86,16 @@ class Configuration:
         return self.is_mysql(db) or not self.stack.endswith(("asyncpg", "psycopg2"))
 
 
+def find_block(seed):
+    """Return the number of a seed's block."""
+    if seed < SHORT_BLOCKS * BLOCK:
+        return seed // BLOCK
+    return SHORT_BLOCKS + (seed - SHORT_BLOCKS * BLOCK) // LONG_BLOCK
+
+
 def configure(seed):
     """Return the configuration of a seed's block."""
-    block = seed // BLOCK
+    block = find_block(seed)
     chooser = random.Random(f"block {block}")
     stack, auto_enlist = ROTATION[block % len(ROTATION)]
     return Configuration(
@@ -99,5 +110,5 @@ def configure(seed):
 
 def split_into_blocks(seeds):
     """Return the parts of a range of seeds that each have one configuration."""
-    starts = range(seeds.start - seeds.start % BLOCK, seeds.stop, BLOCK)
-    return [range(max(start, seeds.start), min(start + BLOCK, seeds.stop)) for start in starts]
+    blocks = (list(block) for _, block in itertools.groupby(seeds, find_block))
+    return [range(block[0], block[-1] + 1) for block in blocks]

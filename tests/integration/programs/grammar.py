@@ -9,6 +9,7 @@ from __future__ import annotations
 import itertools
 import random
 from dataclasses import dataclass, replace
+from functools import partial
 
 from . import syntax
 from .syntax import CONNECTION, ORM, PROVIDED, SESSION
@@ -86,6 +87,7 @@ class Generator:
         count = self.random.randint(2, 4)
         self.features = self.random.choices(list(STATEMENTS), list(STATEMENTS.values()), k=count)
         self.traits = {trait for trait, share in TRAITS.items() if self.chance(share)}
+        self.is_large = self.chance(0.5)
         self.request_sessions = set()
 
     def chance(self, probability):
@@ -175,18 +177,22 @@ class Generator:
     def block(self, scope, most=3):
         scope = replace(scope, depth=scope.depth + 1)
         nodes = []
-        for _ in range(self.random.randint(1, most)):
-            feature = "write" if self.chance(0.3) else self.random.choice(self.features)
+        for _ in range(self.random.randint(1, most if self.is_large else max(most - 1, 1))):
+            feature = (
+                "write"
+                if self.chance(0.3 if self.is_large else 0.15)
+                else self.random.choice(self.features)
+            )
             made = getattr(self, f"make_{feature}")(scope) if scope.depth <= MAX_DEPTH else []
             nodes += made or self.make_write(scope)
         return nodes
 
-    def write(self, scope, via, db, **options):
+    def write(self, scope, via, db, how=None, **options):
         ways = ["sql", "sql", "add", "add", "update"]
         if via in self.request_sessions and scope.is_active:
             ways.append("loaded")
         is_sql_only = via == CONNECTION or via.startswith("c")
-        how = "sql" if is_sql_only else self.random.choice(ways)
+        how = "sql" if is_sql_only else how or self.random.choice(ways)
         return self.new(syntax.Write, via, db, how, **options)
 
     def failure(self, scope, access, *, retryable=False):
@@ -202,7 +208,7 @@ class Generator:
     def insert_anywhere(self, nodes, node):
         nodes.insert(self.random.randint(0, len(nodes)), node)
 
-    def open_session(self, scope, fill):
+    def open_session(self, scope, fill, db=None):
         auto_enlist = self.configuration.auto_enlist
         is_request = scope.depth == 0
         is_core = not is_request and self.chance(0.15)
@@ -211,7 +217,7 @@ class Generator:
         is_plain_session = scope.is_active and scope.place == "body" and not is_core
         session = self.new(
             syntax.Open,
-            self.configuration.databases if has_all else self.choose_database(),
+            self.configuration.databases if has_all else db or self.choose_database(),
             is_core=is_core,
             is_bound=is_bound,
             begins="begin" in self.traits and self.chance(0.7),
@@ -235,7 +241,10 @@ class Generator:
             body = self.block(Scope(place=scope.place, depth=scope.depth))
             return self.new(syntax.Call, host, propagation, body=body)
         scope = replace(scope, is_active=True)
-        body = self.block(scope, 3 if scope.depth else 4)
+        body = self.block(scope, 2 if scope.depth else 3)
+        if "tenant" in self.traits and scope.sessions and self.chance(0.6):  # shows a lost tenant
+            session = self.random.choice(scope.sessions)
+            body.append(self.write(scope, session.variable, self.random.choice(session.dbs)))
         retry = ""
         if "retry" in self.traits and self.chance(0.5 if scope.depth else 1):
             retry = self.random.choice(["attempts", "attempts", "loop"])
@@ -318,7 +327,9 @@ class Generator:
             held += [each.variable for each in scope.sessions]
         inner = replace(scope, held=(*scope.held, *held))
         body = [self.write(inner, *access)] if self.chance(0.4) else []
-        if most and (not fails or self.chance(0.7)):
+        if most and self.chance(0.3):  # unlike a write, another session's read does not abort
+            body += [self.write(inner, *access, how="sql"), *self.make_read(inner)]
+        elif most and (not fails or self.chance(0.7)):
             body += self.block(inner, most)
         if fails and not body:
             body.append(self.write(inner, *access, failure="bad"))
@@ -371,6 +382,8 @@ class Generator:
             return []
         if scope.place == "task" and self.chance(0.8):
             return []
+        if configuration.auto_enlist and self.chance(0.3):
+            return self.make_race(scope)
         how = self.random.choice(["group", "group", "group", "gather", "gather", "start"])
         separate = Scope(is_active=True, place="task", depth=scope.depth)
         scopes = [separate] * self.random.choice([1, 2, 2, 2, 3] if how == "start" else [2, 2, 3])
@@ -385,17 +398,19 @@ class Generator:
     def fill_task(self, scope, is_first):
         may_open = self.configuration.auto_enlist or is_first  # a database enlists only one session
         if self.configuration.has_engine and may_open and not scope.sessions and self.chance(0.8):
-            return self.open_session(scope, self.make_task_steps)
+            return self.open_session(scope, partial(self.block, most=2))
         if not may_open and not self.configuration.has_connection("a"):
             return self.make_send(scope)
-        return self.make_task_steps(scope)
+        return self.block(scope, 2)
 
-    def make_task_steps(self, scope):
-        """Prefer the shortest races for a connection, since any further step tends to abort."""
-        choice = self.random.random()
-        if choice < 0.25:
-            return self.make_guarded_savepoint(scope, most=0)
-        return self.make_write(scope) if choice < 0.5 else self.block(scope, 2)
+    def make_race(self, scope):
+        """Return two tasks with a session and one step each, since further steps tend to abort."""
+        separate = Scope(is_active=True, place="task", depth=scope.depth)
+        db = self.choose_database()
+        step = self.random.choice([partial(self.make_guarded_savepoint, most=0), self.block])
+        bodies = [self.open_session(separate, fill, db) for fill in (step, self.make_write)]
+        tasks = [self.new(syntax.Task, body=body) for body in bodies]
+        return [self.new(syntax.Concurrently, self.random.choice(["group", "gather"]), body=tasks)]
 
     def callback_scope(self, scope):
         """Return the scope of a callback, which runs after the function's own sessions close."""

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from . import syntax
+from .effects import Disagreement
 from .model import IN_CALLBACK
 
 MAX_PROGRAMS = 5000
@@ -39,24 +40,28 @@ class KnownFault:
     circumstances: tuple
     may_show_in: Callable
 
-    def matches(self, disagreement):
-        """Return True if a disagreement has this fault's circumstances, and those of no other."""
-        needed = set(self.circumstances)
-        has_other_cause = disagreement.circumstances & (_TENANT_CAUSES - needed)
-        is_kind = disagreement.kind == self.kind
-        return is_kind and needed <= disagreement.circumstances and not has_other_cause
+    def may_explain(self, disagreement):
+        return Disagreement(self.kind, frozenset(self.circumstances)).covers(disagreement)
+
+    def explains(self, disagreement):
+        """Return True if a shrunk disagreement has the circumstances of no other fault."""
+        other_causes = _TENANT_CAUSES.difference(self.circumstances)
+        return self.may_explain(disagreement) and not disagreement.circumstances & other_causes
 
 
 def has(program, *kinds):
-    return set(kinds) <= {type(node) for node in syntax.walk(program)}
+    """Return True for a program on an engine that has each kind of statement."""
+    return program.configuration.has_engine and set(kinds) <= {
+        type(node) for node in syntax.walk(program)
+    }
 
 
 def has_retry(program):
-    return any(getattr(node, "retry", "") for node in syntax.walk(program))
+    return has(program) and any(getattr(node, "retry", "") for node in syntax.walk(program))
 
 
 def has_savepoint_and_tasks(program):
-    return has(program, syntax.Savepoint, syntax.Task)
+    return has(program, syntax.Savepoint, syntax.Task) and program.configuration.auto_enlist
 
 
 def has_callback(program):
@@ -68,7 +73,7 @@ def has_tenant_and_retry(program):
 
 
 def has_tenant_and_savepoint(program):
-    return has(program, syntax.SetTenant, syntax.Savepoint)
+    return has(program, syntax.SetTenant, syntax.Savepoint) and program.configuration.auto_enlist
 
 
 def has_enlist_and_tasks(program):

@@ -119,6 +119,7 @@ class Frame:
 
     Attributes:
         task: Identifies the task or thread, unless it is that of the transaction's function.
+        is_loose: True in a task that can outlast the statement that started it.
         is_joined: True in a function that has joined the transaction.
         is_in_call: True within a transactional call, even if its transaction is suspended.
     """
@@ -128,6 +129,7 @@ class Frame:
     sessions: tuple = ()
     savepoints: tuple = ()
     task: object = None
+    is_loose: bool = False
     is_joined: bool = False
     is_in_call: bool = False
     circumstances: frozenset = field(default_factory=frozenset)
@@ -523,15 +525,16 @@ class Frame:
 
     def is_sequential_in(self, savepoint, opener):
         """Return True if this place is in a savepoint's block, and cannot outlast that block."""
-        may_outlast = self.task is not opener.task and "in a loose task" in self.circumstances
+        may_outlast = self.task is not opener.task and self.is_loose
         return savepoint in self.savepoints and not may_outlast
 
     def on_task(self, node, execution):
         parent = next(
             each for each in self.model.nodes.values() if node in getattr(each, "body", ())
         )
-        place = "in a task" if parent.how == "group" else "in a loose task"
-        execution.enter_body = lambda: nullcontext(self.within(place, task=object()))
+        is_loose = self.is_loose or parent.how != "group"
+        inner = self.within("in a task", task=object(), is_loose=is_loose)
+        execution.enter_body = lambda: nullcontext(inner)
         return nullcontext()
 
     def on_before_commit(self, _, execution):

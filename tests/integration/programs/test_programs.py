@@ -96,17 +96,24 @@ def test_lost_flush_is_found_and_shrunk(campaign):
     assert min(len(list(syntax.walk(each.program))) for each in lost) <= 3
 
 
+def search(servers, fault):
+    """Return the first finding that shrinks to a fault, or None."""
+    options = {"is_wanted": fault.may_explain, "selects": fault.may_show_in}
+    with Campaign(servers, release=fault.release) as faulty:
+        for job in plan_jobs(range(MAX_PROGRAMS), fault.release, **options):
+            if any(fault.may_show_in(generate(seed, job.configuration)) for seed in job.seeds):
+                for finding in faulty.run([job]).findings:
+                    if fault.explains(finding.disagreement):
+                        return finding
+    return None
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("name", FAULTS)
 def test_fault_of_a_release_is_found(servers, name):
     fault = FAULTS[name]
-    options = {"is_wanted": fault.matches, "selects": fault.may_show_in}
-    with Campaign(servers, release=fault.release) as faulty:
-        for job in plan_jobs(range(MAX_PROGRAMS), fault.release, **options):
-            if job.configuration.has_engine and faulty.run([job]).findings:
-                break
-    assert faulty.report.findings, f"not found in {MAX_PROGRAMS} programs"
-    finding = faulty.report.findings[0]
+    finding = search(servers, fault)
+    assert finding, f"not found in {MAX_PROGRAMS} programs"
     print(f"{name}: found after {finding.seed + 1} programs\n{finding.source}")
     with Campaign(servers, release=REPAIRED_IN[fault.release]) as repaired:
         assert not repaired.run(plan_replay(finding.program)).findings
