@@ -72,6 +72,7 @@ class Transaction:
     open_savepoints: int = 0
     handles: set = field(default_factory=set)
     senders: set = field(default_factory=set)
+    finished_tasks: set = field(default_factory=set)
     writers: set = field(default_factory=set)
 
     @property

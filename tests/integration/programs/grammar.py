@@ -253,6 +253,8 @@ class Generator:
         elif self.chance(0.12):
             self.insert_anywhere(body, self.failure(scope, self.choose_access(scope)))
         for session in scope.sessions:
+            if session.is_bound and session.is_core:  # it must join before it commits
+                body.insert(0, self.new(syntax.Read, session.variable, session.dbs))
             if not self.configuration.auto_enlist:
                 body.insert(0, self.new(syntax.Enlist, session.variable, session.dbs))
             if session.variable not in scope.held and self.chance(0.9):

@@ -23,6 +23,7 @@ from .tenants import Setting, list_allowed_tenants
 
 IMMEDIATE_FAILURES = ("bad", "conflict")
 IN_CALLBACK = "in a before_commit callback"
+IN_SERVICE = "in a called service"
 JOINING = ("required", "supports", "mandatory")
 STARTING = ("required", "requires_new")
 UNCOMMITTED = (State.PENDING, State.SENT)
@@ -158,7 +159,8 @@ class Frame:
     @property
     def is_late(self):
         """True in a task that has outlived the transaction's function."""
-        return self.task is not None and bool(self.transaction.exit)
+        is_running = self.task is not None and self.task not in self.transaction.finished_tasks
+        return is_running and bool(self.transaction.exit)
 
     @property
     def must_not_write(self):
@@ -174,7 +176,8 @@ class Frame:
 
     def find_handle(self, node):
         if node.via in PROVIDED:
-            key = (node.via, node.db, None if node.via == ORM else self.transaction)
+            outlasts = node.via == ORM and IN_SERVICE not in self.circumstances
+            key = (node.via, node.db, None if outlasts else self.transaction)
             return self.model.provided.setdefault(key, Handle(node.via, node.db))
         handle = next((each for each in self.sessions if each.via == node.via), None)
         if handle is None:
@@ -183,6 +186,8 @@ class Frame:
         self.model.is_invalid |= bool(handle.owner) and "in requires_new" not in self.circumstances
         if isinstance(node, syntax.Commit | syntax.Rollback):
             self.model.is_invalid |= any(each.handle is handle for each in self.savepoints)
+            # As in plain SQLAlchemy, this would end the transaction under its session.
+            self.model.is_invalid |= bool(handle.owner) and handle not in self.transaction.handles
         needs_enlist = self.is_active and not self.model.configuration.auto_enlist
         if needs_enlist and not isinstance(node, syntax.Enlist):
             self.model.is_invalid |= handle.enlisted_in is not self.transaction
@@ -438,6 +443,9 @@ class Frame:
     def close(self, handle):
         handle.in_block = False
         keeps_writes = handle in self.transaction.handles and self.commits_by_itself(handle)
+        if keeps_writes and not (self.is_late or handle.is_broken):
+            for effect in handle.list_effects(State.PENDING):
+                self.send(effect)
         for effect in handle.list_effects(State.SENT):
             if effect.kind == "callback":
                 effect.drop()
@@ -533,8 +541,16 @@ class Frame:
             each for each in self.model.nodes.values() if node in getattr(each, "body", ())
         )
         is_loose = self.is_loose or parent.how != "group"
-        inner = self.within("in a task", task=object(), is_loose=is_loose)
-        execution.enter_body = lambda: nullcontext(inner)
+        task = object()
+
+        @contextmanager
+        def enter_body():
+            try:
+                yield self.within("in a task", task=task, is_loose=is_loose)
+            finally:
+                self.transaction.finished_tasks.add(task)
+
+        execution.enter_body = enter_body
         return nullcontext()
 
     def on_before_commit(self, _, execution):
@@ -565,13 +581,14 @@ class Frame:
 
     @contextmanager
     def on_call_service(self, _, execution):
+        self.model.is_invalid |= not self.is_active
         call = Transaction(caller=self.transaction)
         inner = Frame(self.model, call, is_in_call=True, circumstances=self.circumstances)
 
         @contextmanager
         def enter_body():
             try:
-                yield inner.within("in a called service")
+                yield inner.within(IN_SERVICE)
                 call.committed = True
             finally:
                 inner.end_transaction()

@@ -17,7 +17,6 @@ CHEAP = {
     "full_page_writes": "off",
     "autovacuum": "off",
     "jit": "off",
-    "password_encryption": "md5",
 }
 
 
