@@ -40,6 +40,14 @@ from .stacks import set_up_stack
 
 TIMEOUT = 20.0
 """The timeout of transactions, and the time after which a held resource counts as a leak."""
+SETTINGS = {
+    "timeout": TIMEOUT,
+    "sweep_interval": 60,  # recovery would hide a leaked branch
+    "heartbeat_interval": 5,
+    "failure_detection_timeout": 60,
+    "deadlock_timeout": 0.5,
+}
+"""Background work is rare, because it costs CPU, and changes the path of a slow transaction."""
 STALL_SECONDS = 2.0
 STALLS_IN_A_HANG = 40
 ATTEMPTS = 3
@@ -97,10 +105,7 @@ class World:
             addresses["log"],
             cluster="shop",
             participants=[*databases, events, self._service.participant],
-            # Recovery would hide a leaked branch.
-            settings=Settings(
-                own_tasks=configuration.own_tasks, timeout=TIMEOUT, sweep_interval=60
-            ),
+            settings=Settings(own_tasks=configuration.own_tasks, **SETTINGS),
         )
         outbox = schema_statements(self.coordinator, participants=["events"], log=False)
         self._tables[0].add_outbox(outbox)
