@@ -386,6 +386,8 @@ class Generator:
             return []
         if configuration.auto_enlist and self.chance(0.3):
             return self.make_race(scope)
+        if configuration.has_engine and self.chance(0.1 if configuration.auto_enlist else 0.4):
+            return self.make_abandoned_task(scope)
         how = self.random.choice(["group", "group", "group", "gather", "gather", "start"])
         separate = Scope(is_active=True, place="task", depth=scope.depth)
         scopes = [separate] * self.random.choice([1, 2, 2, 2, 3] if how == "start" else [2, 2, 3])
@@ -413,6 +415,15 @@ class Generator:
         bodies = [self.open_session(separate, fill, db) for fill in (step, self.make_write)]
         tasks = [self.new(syntax.Task, body=body) for body in bodies]
         return [self.new(syntax.Concurrently, self.random.choice(["group", "gather"]), body=tasks)]
+
+    def make_abandoned_task(self, scope):
+        """Return a task that keeps using its session while the failure of another one aborts."""
+        separate = Scope(is_active=True, place="task", depth=scope.depth)
+        work = self.open_session(
+            separate, lambda inner: self.make_write(inner) + self.block(inner, 2)
+        )
+        tasks = [self.new(syntax.Task, body=body) for body in (work, [self.new(syntax.Raise)])]
+        return [self.new(syntax.Concurrently, "gather", body=tasks)]
 
     def callback_scope(self, scope):
         """Return the scope of a callback, which runs after the function's own sessions close."""

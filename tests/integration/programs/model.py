@@ -13,7 +13,7 @@ from collections import Counter
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 
-from syncpoint import Outcome
+from syncpoint import ConfigurationError, Outcome
 from syncpoint.coordinator.transaction.context import current
 
 from . import errors, syntax
@@ -172,6 +172,9 @@ class Frame:
             return own_tasks or self.is_joined or has_written
         return own_tasks and has_written
 
+    def has_suspended(self, other):
+        return other.is_active and other.transaction is not self.transaction
+
     # Sessions and their work.
 
     def find_handle(self, node):
@@ -228,12 +231,17 @@ class Frame:
             self.transaction.handles.add(handle)
         if flushed or runs_sql:
             self.transaction.senders.add(handle)
+        suspended = {each: each.frame for each in flushed if self.has_suspended(each.frame)}
         for effect in flushed:
             self.send(effect)
         try:
             yield
         except Exception as error:
-            if any(effect.tag in IMMEDIATE_FAILURES for effect in flushed):
+            if suspended and errors.is_refusal(error):  # the session belongs to that transaction
+                for effect, frame in suspended.items():
+                    effect.frame = frame
+                    effect.state = State.PENDING
+            elif any(effect.tag in IMMEDIATE_FAILURES for effect in flushed):
                 self.fail_flush(handle)
             elif not (may_fail and errors.is_planned(error)):
                 self.interrupt(handle, flushed, Undecided.FAILED_SESSION)
@@ -291,11 +299,14 @@ class Frame:
         effect = Effect(kind, execution.tag, self, state, **fields)
         effect.circumstances |= self.circumstances
         self.model.effects.append(effect)
+        was_late = self.is_late
         self.check_lateness(effect)
         try:
             yield effect
         except Exception:
             effect.drop()
+            if not was_late:  # the end of the transaction may have followed the write
+                self.check_lateness(effect)
             raise
         except BaseException:
             effect.leave_undecided(Undecided.CANCELLED)
@@ -629,7 +640,7 @@ class Frame:
                 handle.history.add("after an abort before its first statement")
             is_kept = transaction.committed and self.commits_by_itself(handle)
             for effect in handle.list_effects(*UNCOMMITTED):
-                if effect.frame.is_active and effect.frame.transaction is not transaction:
+                if self.has_suspended(effect.frame):
                     continue
                 if effect.frame.is_late:  # its task may still flush or commit it
                     effect.leave_undecided(Undecided.OUTLIVED)
@@ -754,8 +765,13 @@ class RunningCall:
 
     def _owe_early_changes(self):
         """Expect the changes from before the call in a retry too, unless they have committed."""
+        was_told = any(isinstance(each, ConfigurationError) for each in self.model.errors)
         for effect in self.early_changes:
-            if effect.expect() is not True and effect.state is not State.PENDING:
+            if was_told and self.node.is_repeated:  # the application has ignored the error
+                effect.is_owed = False
+                effect.leave_undecided(Undecided.FAILED_SESSION)
+                effect.may_commit_alone = True
+            elif effect.expect() is not True and effect.state is not State.PENDING:
                 effect.state = State.PENDING
                 effect.frame = self.frame
                 effect.is_owed = True

@@ -43,6 +43,7 @@ def list_allowed_tenants(settings, transaction, handle, db):
     settings = [each for each in settings if each.db == db]
     early = [each for each in settings if each.is_early]
     own = [each for each in early if each.handle is owner]
+    sharers |= {each.handle for each in early if each.handle.has_left_transaction}
     shared = [each for each in early if each.handle in sharers or each.handle.via == ORM]
     foreign = {each.tenant for each in shared if each.handle is not owner}
     own_tenants = {each.tenant for each in own}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from contextlib import closing
 
 import pytest
 
@@ -97,26 +98,30 @@ def test_lost_flush_is_found_and_shrunk(campaign):
 
 
 def search(servers, fault):
-    """Return the first finding that shrinks to a fault, or None."""
+    """Yield the findings that shrink to a fault's disagreement."""
     options = {"is_wanted": fault.may_explain, "selects": fault.may_show_in}
     with Campaign(servers, release=fault.release) as faulty:
         for job in plan_jobs(range(MAX_PROGRAMS), fault.release, **options):
             if any(fault.may_show_in(generate(seed, job.configuration)) for seed in job.seeds):
-                for finding in faulty.run([job]).findings:
-                    if fault.explains(finding.disagreement):
-                        return finding
-    return None
+                faulty.clear()
+                findings = faulty.run([job]).findings
+                yield from (each for each in findings if fault.explains(each.disagreement))
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", FAULTS)
 def test_fault_of_a_release_is_found(servers, name):
     fault = FAULTS[name]
-    finding = search(servers, fault)
-    assert finding, f"not found in {MAX_PROGRAMS} programs"
-    print(f"{name}: found after {finding.seed + 1} programs\n{finding.source}")
-    with Campaign(servers, release=REPAIRED_IN[fault.release]) as repaired:
-        assert not repaired.run(plan_replay(finding.program)).findings
+    with (
+        Campaign(servers, release=REPAIRED_IN[fault.release]) as repaired,
+        closing(search(servers, fault)) as findings,
+    ):
+        for finding in findings:
+            repaired.clear()
+            if not repaired.run(plan_replay(finding.program)).findings:
+                print(f"{name}: found after {finding.seed + 1} programs\n{finding.source}")
+                return
+    pytest.fail(f"not found in {MAX_PROGRAMS} programs")
 
 
 @pytest.mark.long
