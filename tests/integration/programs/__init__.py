@@ -2,17 +2,19 @@
 
     python -m tests.integration.programs --programs 5000 --seed 7
 
-| module                                   | job                                                  |
-|------------------------------------------|------------------------------------------------------|
-| `syntax`, `configuration`                | a program's tree, and the setup on which it runs     |
-| `grammar`, `printer`                     | generate a tree from a seed, and print it as Python  |
-| `schedule`                               | orders the steps of a program's tasks                |
-| `model`, `effects`, `tenants`, `errors`  | the results that the manual allows                   |
-| `world`, `databases`, `stacks`, `hosts`  | run a program, and collect its rows and leaks        |
-| `shrinker`, `worker`                     | reduce a disagreement to a runnable file             |
-| `campaign`, `servers`                    | run a range of seeds in several processes            |
+| modules                                 | job                                                |
+|-----------------------------------------|----------------------------------------------------|
+| `syntax`, `configuration`               | a program's tree, and the setup on which it runs   |
+| `grammar`, `printer`                    | generate a tree from a seed, and print it          |
+| `schedule`                              | order the steps of a program's tasks               |
+| `model`, `frames`, `calls`, `tenants`   | work out the results that the manual allows        |
+| `effects`, `errors`, `reporting`        | record a run; `Undecided` lists the open results   |
+| `world`, `databases`, `stacks`, `hosts` | run a program, and collect its rows and leaks      |
+| `shrinker`                              | reduce a disagreement to a runnable file           |
+| `campaign`, `servers`, `jobs`, `worker` | run a range of seeds in several processes          |
+| `known_faults`                          | the released faults that the generator must find   |
 
 To add a statement, give it a class in `syntax`, a method and a weight in `grammar`, a case in
-`printer`, and a method of `model.Frame`. A new variant of a statement needs only a field with a
+`printer`, and a method of `frames.Frame`. A new variant of a statement needs only a field with a
 default, which the shrinker then tries. Any change to the grammar changes the programs of all seeds.
 """

@@ -27,9 +27,34 @@ class Undecided(StrEnum):
     UNCOMMITTED_LISTENER = "a session with an after_commit listener never called commit()"
 
 
+class Circumstance(StrEnum):
+    """A fact about an effect or its session. It helps to tell faults apart."""
+
+    IN_CALLBACK = "in a before_commit callback"
+    IN_AFTER_COMMIT = "in an after_commit callback"
+    IN_SERVICE = "in a called service"
+    IN_TASK = "in a task"
+    IN_REQUIRES_NEW = "in requires_new"
+    IN_RETRY = "in a retry"
+    IN_OWN_RETRY = "in an own retry"
+    LATE = "after the function's end"
+    EARLY = "before the call"
+    UNFLUSHED = "unflushed"
+    ENLISTED = "enlisted"
+    AFTER_CALL_IN_BLOCK = "after a call in begin()"
+    IN_SAVEPOINT = "in a rolled-back savepoint"
+    DURING_OTHER_SAVEPOINT = "during another session's savepoint"
+    AFTER_SAVEPOINT = "after a savepoint's rollback"
+    AFTER_OTHER_SAVEPOINT = "after another session's savepoint"
+    AFTER_EMPTY_COMMIT = "after an empty commit"
+    AFTER_EARLY_ABORT = "after an abort before its first statement"
+    AFTER_REQUIRES_NEW = "after requires_new"
+    TWO_DATABASES = "on two databases"
+
+
 @dataclass(frozen=True)
 class Disagreement:
-    """A result that the manual does not allow. The circumstances tell different faults apart."""
+    """A result that the manual does not allow."""
 
     kind: str
     circumstances: frozenset = frozenset()

@@ -8,22 +8,17 @@ from dataclasses import dataclass
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from . import syntax
-from .effects import Disagreement
-from .model import IN_CALLBACK
+from .effects import Circumstance, Disagreement
 
 MAX_PROGRAMS = 5000
 
-_EMPTY_COMMIT = "after an empty commit"
-_EARLY_ABORT = "after an abort before its first statement"
-_OTHER_SAVEPOINT = "after another session's savepoint"
-_RETRY = "in a retry"
 _TENANT_CAUSES = {
-    _EMPTY_COMMIT,
-    _EARLY_ABORT,
-    _OTHER_SAVEPOINT,
-    "after a savepoint's rollback",
-    "after requires_new",
-    "on two databases",
+    Circumstance.AFTER_EMPTY_COMMIT,
+    Circumstance.AFTER_EARLY_ABORT,
+    Circumstance.AFTER_OTHER_SAVEPOINT,
+    Circumstance.AFTER_SAVEPOINT,
+    Circumstance.AFTER_REQUIRES_NEW,
+    Circumstance.TWO_DATABASES,
 }
 
 
@@ -84,29 +79,38 @@ FAULTS = {
     "write that waits behind a savepoint": KnownFault(
         "0.8.0",
         "missing row",
-        ("during another session's savepoint", "in a task"),
+        (Circumstance.DURING_OTHER_SAVEPOINT, Circumstance.IN_TASK),
         has_savepoint_and_tasks,
     ),
     "change from before a retried call": KnownFault(
-        "0.8.0", "missing row", ("before the call", _RETRY), has_retry
+        "0.8.0", "missing row", (Circumstance.EARLY, Circumstance.IN_RETRY), has_retry
     ),
     "object added by a before_commit callback": KnownFault(
-        "0.8.0", "missing row", (IN_CALLBACK, "unflushed"), has_callback
+        "0.8.0", "missing row", (Circumstance.IN_CALLBACK, Circumstance.UNFLUSHED), has_callback
     ),
     "tenant in a retry after an empty commit": KnownFault(
-        "0.8.0", "wrong tenant", (_EMPTY_COMMIT, _RETRY), has_tenant_and_retry
+        "0.8.0",
+        "wrong tenant",
+        (Circumstance.AFTER_EMPTY_COMMIT, Circumstance.IN_RETRY),
+        has_tenant_and_retry,
     ),
     "tenant after an abort before the first statement": KnownFault(
-        "0.7.0", "wrong tenant", (_EARLY_ABORT, _RETRY), has_tenant_and_retry
+        "0.7.0",
+        "wrong tenant",
+        (Circumstance.AFTER_EARLY_ABORT, Circumstance.IN_RETRY),
+        has_tenant_and_retry,
     ),
     "tenant after another session's savepoint": KnownFault(
-        "0.7.0", "wrong tenant", (_OTHER_SAVEPOINT,), has_tenant_and_savepoint
+        "0.7.0", "wrong tenant", (Circumstance.AFTER_OTHER_SAVEPOINT,), has_tenant_and_savepoint
     ),
     "tenants of two databases in a retry": KnownFault(
-        "0.7.0", "wrong tenant", ("on two databases", _RETRY), has_tenant_and_retry
+        "0.7.0",
+        "wrong tenant",
+        (Circumstance.TWO_DATABASES, Circumstance.IN_RETRY),
+        has_tenant_and_retry,
     ),
     "commit through an enlisted session after an abort": KnownFault(
-        "0.7.0", "extra row", ("enlisted", "after the function's end"), has_enlist_and_tasks
+        "0.7.0", "extra row", (Circumstance.ENLISTED, Circumstance.LATE), has_enlist_and_tasks
     ),
 }
 

@@ -23,6 +23,7 @@ SAMPLE_SIZE = 40
 """The number of seeds from each block of the sample."""
 SAMPLE_BLOCKS = (0, 1, 3, 4, 5, 6, 8, 11, 21)
 MYSQL_BLOCKS = (2, 16)
+PLANTED_SEEDS = range(600, 608)
 LONG_PROGRAMS = 30_000
 LONG_BATCH = 500
 
@@ -91,7 +92,7 @@ def test_deep_program_compiles():
 
 
 def test_lost_flush_is_found_and_shrunk(campaign):
-    jobs = plan_jobs(range(6), planted_bug=skip_before_commit_callbacks)
+    jobs = plan_jobs(PLANTED_SEEDS, planted_bug=skip_before_commit_callbacks)
     findings = campaign.run(jobs).findings
     lost = [each for each in findings if each.disagreement.kind == "missing row"]
     assert min(len(list(syntax.walk(each.program))) for each in lost) <= 3
@@ -126,7 +127,7 @@ def test_fault_of_a_release_is_found(servers, name):
 
 @pytest.mark.long
 def test_written_file_fails_only_while_the_fault_is_present(campaign, tmp_path):
-    jobs = plan_jobs(range(6), planted_bug=skip_before_commit_callbacks)
+    jobs = plan_jobs(PLANTED_SEEDS, planted_bug=skip_before_commit_callbacks)
     path = tmp_path / "finding.py"
     source = campaign.run(jobs).findings[0].source
     path.write_text(source, encoding="utf-8")

@@ -32,8 +32,9 @@ from . import syntax
 from .databases import ACCOUNTS, MySQLTables, PostgresTables
 from .effects import Disagreement
 from .errors import Planned
+from .frames import Frame
 from .hosts import HandlerHost, SagaHost, ServiceHost
-from .model import Frame, Model
+from .model import Model
 from .printer import print_program
 from .schedule import TaskSchedule, ThreadSchedule
 from .stacks import set_up_stack

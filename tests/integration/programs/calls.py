@@ -1,0 +1,155 @@
+"""The model's rules for a transactional function: propagation, attempts and the outcome."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager, nullcontext
+from dataclasses import replace
+
+from syncpoint import ConfigurationError, Outcome
+from syncpoint.coordinator.transaction.context import current
+
+from .effects import (
+    Circumstance,
+    State,
+    Transaction,
+    Undecided,
+)
+from .syntax import ORM
+
+JOINING = ("required", "supports", "mandatory")
+STARTING = ("required", "requires_new")
+
+
+class RunningCall:
+    """One call of a transactional function, with all its attempts."""
+
+    def __init__(self, frame, node):
+        self.frame = frame
+        self.node = node
+        self.model = frame.model
+        self.attempts = []
+        self.is_outermost = not frame.is_in_call
+        self.early_changes = [
+            effect
+            for handle in frame.sessions
+            for effect in handle.list_effects(State.PENDING)
+            if not effect.frame.is_active
+        ]
+
+    def enter_body(self):
+        frame = self.frame
+        real = current()
+        propagation = self.node.propagation
+        joins = frame.is_active and propagation in JOINING
+        if frame.is_late and joins:  # the transaction may have ended, so that the call starts one
+            joins = real is None or real is frame.transaction.real
+        if joins:
+            return self._join()
+        if propagation in STARTING:
+            return self._run_attempt(real)
+        return nullcontext(replace(frame, transaction=self.model.outside, savepoints=(), task=None))
+
+    @contextmanager
+    def _join(self):
+        transaction = self.frame.transaction
+        is_late = self.frame.is_late
+        transaction.joined_functions += not is_late
+        try:
+            yield replace(self.frame, is_joined=self.frame.is_joined or not is_late)
+        except BaseException:
+            if not transaction.exit:
+                transaction.must_abort = "a function that had joined raised"
+            raise
+        finally:
+            transaction.joined_functions -= not is_late
+
+    @contextmanager
+    def _run_attempt(self, real):
+        if not self.attempts or self.attempts[-1].transaction.real is not real:
+            self._begin_attempt(real)  # the records of a batch share one
+        inner = self.attempts[-1]
+        transaction = inner.transaction
+        transaction.exit = ""
+        transaction.runs += 1
+        try:
+            yield inner
+        except BaseException:
+            transaction.exit = "raised"
+            transaction.must_abort = "its function raised"
+            raise
+        transaction.exit = "returned"
+        if transaction.joined_functions and self.model.configuration.own_tasks:
+            transaction.must_abort = "a function that had joined was still running"
+
+    def _begin_attempt(self, real):
+        frame = self.frame
+        transaction = Transaction(real, frame)
+        circumstances = frame.circumstances
+        if frame.is_active:
+            circumstances |= {Circumstance.IN_REQUIRES_NEW}
+            for handle in frame.sessions:
+                handle.history.add(Circumstance.AFTER_REQUIRES_NEW)
+        if self.attempts:
+            circumstances |= {
+                Circumstance.IN_OWN_RETRY if self.node.retry == "loop" else Circumstance.IN_RETRY
+            }
+            self._owe_early_changes()
+        if frame.is_late and self.node.propagation == "required" and frame.must_not_write:
+            transaction.caller = frame.transaction
+        inner = frame.enter_transaction(transaction, frame.sessions, circumstances)
+        self.attempts.append(inner)
+        self.model.transactions.append(transaction)
+        for effect in self.early_changes:
+            effect.circumstances.add(Circumstance.EARLY)
+
+        def end(outcome):
+            with self.model.lock:
+                transaction.committed = outcome is Outcome.COMMITTED
+                inner.end_transaction()
+
+        real.after_end(end, first=True)
+
+    def _owe_early_changes(self):
+        """Expect the changes from before the call in a retry too, unless they have committed."""
+        was_told = any(isinstance(each, ConfigurationError) for each in self.model.errors)
+        for effect in self.early_changes:
+            if was_told and self.node.is_repeated:  # the application has ignored the error
+                effect.is_owed = False
+                effect.leave_undecided(Undecided.FAILED_SESSION)
+                effect.may_commit_alone = True
+            elif effect.expect() is not True and effect.state is not State.PENDING:
+                effect.state = State.PENDING
+                effect.frame = self.frame
+                effect.is_owed = True
+                effect.circumstances.add(Circumstance.IN_RETRY)
+
+    def end(self, error):
+        """Compare the call's result with the outcomes of its attempts."""
+        node = self.node
+        transactions = [each.transaction for each in self.attempts]
+        commits = sum(each.runs for each in transactions if each.committed)
+        records = 2 if node.host == "batch" else 1
+        if error is not None and not isinstance(error, Exception):
+            self._cancel(transactions)
+        elif error is None and transactions and commits != records:
+            self.model.disagree(f"a call returned after {commits} commits")
+        elif error is None and node.has_key and not transactions:
+            self.model.disagree("a call with a new key returned without running")
+        elif error is not None and commits >= records:
+            self.model.disagree("a call raised although it committed", repr(error))
+        if self.is_outermost:
+            for transaction in self.model.transactions if transactions else ():
+                for handle in transaction.handles:
+                    if handle.via != ORM:
+                        self.frame.release_settings(handle.owner or handle, early=True)
+            for effect in self.early_changes:
+                if effect.is_owed and effect.state is State.PENDING:
+                    effect.state = State.DROPPED if error else State.KEPT
+
+    def _cancel(self, transactions):
+        """Allow for a commit that was in progress when its task was cancelled."""
+        for effect in self.model.effects:
+            transaction = effect.frame.transaction
+            if transaction in transactions and transaction.exit == "returned":
+                effect.may_commit_alone = True
+                effect.leave_undecided(Undecided.CANCELLED)

@@ -1,0 +1,594 @@
+"""The model's rules for each statement: its effects, and their fate in sessions and savepoints."""
+
+from __future__ import annotations
+
+import re
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, field, replace
+
+from syncpoint.coordinator.transaction.context import current
+
+from . import errors, syntax
+from .calls import RunningCall
+from .effects import (
+    Circumstance,
+    Effect,
+    Handle,
+    State,
+    Transaction,
+    Undecided,
+)
+from .model import Model
+from .reporting import Deferred, Execution, Locked
+from .syntax import ORM, PROVIDED, SESSION
+from .tenants import Setting, list_allowed_tenants
+
+IMMEDIATE_FAILURES = ("bad", "conflict")
+UNCOMMITTED = (State.PENDING, State.SENT)
+
+
+@dataclass(eq=False)
+class OpenSavepoint:
+    handle: Handle
+    is_rolled_back: bool = False
+
+
+@dataclass(frozen=True, eq=False)
+class Frame:
+    """A place in the running program. The method `on_<statement>` surrounds each statement.
+
+    Attributes:
+        task: Identifies the task or thread, unless it is that of the transaction's function.
+        is_loose: True in a task that can outlast the statement that started it.
+        is_joined: True in a function that has joined the transaction.
+        is_in_call: True within a transactional call, even if its transaction is suspended.
+    """
+
+    model: Model
+    transaction: Transaction
+    sessions: tuple = ()
+    savepoints: tuple = ()
+    task: object = None
+    is_loose: bool = False
+    is_joined: bool = False
+    is_in_call: bool = False
+    circumstances: frozenset = field(default_factory=frozenset)
+
+    def at(self, number):
+        return Locked(self.model.lock, self._execute(self.model.nodes[number]))
+
+    @contextmanager
+    def _execute(self, node):
+        execution = Execution(self, node)
+        name = re.sub(r"(?<=.)([A-Z])", r"_\1", type(node).__name__).lower()
+        try:
+            with getattr(self, f"on_{name}")(node, execution):
+                yield execution
+        except Exception as error:
+            self.model.note_error(node, self, error)
+            raise
+
+    def within(self, circumstance, **changes):
+        return replace(self, circumstances=self.circumstances | {circumstance}, **changes)
+
+    def enter_transaction(self, transaction, sessions, circumstances):
+        return Frame(
+            self.model, transaction, sessions, is_in_call=True, circumstances=circumstances
+        )
+
+    @property
+    def is_active(self):
+        return self.transaction is not self.model.outside
+
+    @property
+    def is_late(self):
+        """True in a task that has outlived the transaction's function."""
+        is_running = self.task is not None and self.task not in self.transaction.finished_tasks
+        return is_running and bool(self.transaction.exit)
+
+    @property
+    def must_not_write(self):
+        """True if a late task's write must raise: see "Concurrent tasks and threads"."""
+        transaction = self.transaction
+        own_tasks = self.model.configuration.own_tasks
+        has_written = self.task in transaction.writers
+        if transaction.exit == "raised" or (transaction.has_ended and not transaction.committed):
+            return own_tasks or self.is_joined or has_written
+        return own_tasks and has_written
+
+    def has_suspended(self, other):
+        return other.is_active and other.transaction is not self.transaction
+
+    # Sessions and their work.
+
+    def find_handle(self, node):
+        if node.via in PROVIDED:
+            outlasts = node.via == ORM and Circumstance.IN_SERVICE not in self.circumstances
+            key = (node.via, node.db, None if outlasts else self.transaction)
+            return self.model.provided.setdefault(key, Handle(node.via, node.db))
+        handle = next((each for each in self.sessions if each.via == node.via), None)
+        if handle is None:
+            self.model.is_invalid = True
+            return Handle(node.via, node.db)
+        self.model.is_invalid |= (
+            bool(handle.owner) and Circumstance.IN_REQUIRES_NEW not in self.circumstances
+        )
+        if isinstance(node, syntax.Commit | syntax.Rollback):
+            self.model.is_invalid |= any(each.handle is handle for each in self.savepoints)
+            # As in plain SQLAlchemy, this would end the transaction under its session.
+            self.model.is_invalid |= bool(handle.owner) and handle not in self.transaction.handles
+        needs_enlist = self.is_active and not self.model.configuration.auto_enlist
+        if needs_enlist and not isinstance(node, syntax.Enlist):
+            self.model.is_invalid |= handle.enlisted_in is not self.transaction
+        return handle
+
+    def commits_by_itself(self, handle):
+        """Return True if a session's changes need no `commit()` when the function returns."""
+        is_strict = self.model.configuration.auto_enlist == "strict"
+        return not handle.is_own or not is_strict or handle.in_block
+
+    def send(self, effect):
+        """Record that a row is on its way to the server, in this transaction."""
+        handle = effect.handle
+        effect.frame = self
+        effect.state = State.SENT if handle.is_own else State.KEPT
+        effect.details = list_allowed_tenants(
+            self.model.settings, self.transaction, handle, effect.db
+        )
+        effect.tenant_circumstances = self.circumstances | (handle.owner or handle).history
+        if self.task is not None:
+            effect.details |= {each.tenant for each in self.model.settings}
+        self.check_lateness(effect)
+
+    def check_lateness(self, effect):
+        if not self.is_late:
+            return
+        effect.details = None if effect.kind == "row" else effect.details
+        effect.circumstances.add(Circumstance.LATE)
+        if not self.must_not_write:
+            effect.may_commit_alone = True
+        effect.leave_undecided(Undecided.OUTLIVED)
+
+    @contextmanager
+    def using(self, handle, *, flushes=True, runs_sql=False, may_fail=False):
+        """Surround the use of a session, which joins the transaction and may flush first."""
+        flushed = handle.list_effects(State.PENDING) if flushes else []
+        if self.is_active:
+            self.transaction.handles.add(handle)
+        if flushed or runs_sql:
+            self.transaction.senders.add(handle)
+        suspended = {each: each.frame for each in flushed if self.has_suspended(each.frame)}
+        for effect in flushed:
+            self.send(effect)
+        try:
+            yield
+        except Exception as error:
+            if suspended and errors.is_refusal(error):  # the session belongs to that transaction
+                for effect, frame in suspended.items():
+                    effect.frame = frame
+                    effect.state = State.PENDING
+            elif any(effect.tag in IMMEDIATE_FAILURES for effect in flushed):
+                self.fail_flush(handle)
+            elif not (may_fail and errors.is_planned(error)):
+                self.interrupt(handle, flushed, Undecided.FAILED_SESSION)
+            raise
+        except BaseException:
+            self.interrupt(handle, flushed, Undecided.CANCELLED)
+            raise
+        if flushed and not self.is_late:
+            self.transaction.writers.add(self.task)
+
+    def interrupt(self, handle, flushed, reason):
+        """Follow an error that may have come before, during or after a flush."""
+        handle.is_broken |= bool(flushed)
+        is_cancelled = reason is Undecided.CANCELLED
+        early = [each for each in handle.list_effects(*UNCOMMITTED) if not each.frame.is_active]
+        sent = handle.list_effects(State.SENT) if flushed or is_cancelled else []
+        for effect in (*flushed, *sent, *early):
+            if not effect.is_owed:
+                effect.leave_undecided(reason)
+        for effect in flushed:
+            if Circumstance.EARLY in effect.circumstances:
+                effect.may_commit_alone = effect.undecided is not None
+
+    def fail_flush(self, handle):
+        """Roll back the session's innermost transaction, as SQLAlchemy does."""
+        handle.is_broken = True
+        if own := [each for each in self.savepoints if each.handle is handle]:
+            own[-1].is_rolled_back = True
+        else:
+            self.discard(handle)
+
+    def discard(self, handle):
+        for effect in handle.list_effects(*UNCOMMITTED):
+            if effect.kind == "row":
+                effect.drop()
+        has_joined = handle in self.transaction.handles
+        self.release_settings(handle, early=not has_joined)
+
+    def keep(self, handle):
+        for effect in handle.list_effects(State.PENDING):  # a listener may have added them
+            self.send(effect)
+        for effect in handle.list_effects(State.SENT):
+            effect.state = State.KEPT
+        if not self.is_active:
+            self.release_settings(handle, early=True)
+
+    def release_settings(self, handle, *, early):
+        for setting in self.model.settings:
+            if setting.handle is handle and (early or not setting.is_early):
+                setting.release()
+
+    @contextmanager
+    def producing(self, kind, execution, state=State.KEPT, **fields):
+        """Surround the statement that produces an effect."""
+        effect = Effect(kind, execution.tag, self, state, **fields)
+        effect.circumstances |= self.circumstances
+        self.model.effects.append(effect)
+        was_late = self.is_late
+        self.check_lateness(effect)
+        try:
+            yield effect
+        except Exception:
+            effect.drop()
+            if not was_late:  # the end of the transaction may have followed the write
+                self.check_lateness(effect)
+            raise
+        except BaseException:
+            effect.leave_undecided(Undecided.CANCELLED)
+            raise
+        finally:
+            effect.is_finished = True
+        if self.is_late:
+            self.check_lateness(effect)
+        elif effect.state is not State.PENDING:
+            self.transaction.writers.add(self.task)
+
+    # Simple statements.
+
+    @contextmanager
+    def on_write(self, node, execution):
+        handle = self.find_handle(node)
+        is_deferred = node.how != "sql" and node.via != ORM
+        runs_sql = node.how in ("sql", "update")
+        fails_now = execution.tag in IMMEDIATE_FAILURES and not is_deferred
+        if node.how == "loaded":  # the new value replaces one that has not been flushed
+            for earlier in handle.list_effects(State.PENDING):
+                if f"-t{node.number}." in earlier.tag:
+                    earlier.drop()
+        with (
+            self.using(handle, flushes=runs_sql, runs_sql=runs_sql, may_fail=fails_now),
+            self.producing("row", execution, State.PENDING, handle=handle, db=node.db) as effect,
+        ):
+            handle.effects.append(effect)
+            if handle.in_block and handle.has_left_transaction and not self.is_active:
+                effect.circumstances.add(Circumstance.AFTER_CALL_IN_BLOCK)
+            if handle.enlisted_in is not None:
+                effect.circumstances.add(Circumstance.ENLISTED)
+            if is_deferred:
+                effect.circumstances.add(Circumstance.UNFLUSHED)
+            else:
+                self.send(effect)
+            try:
+                yield
+            except Exception as error:
+                if fails_now and errors.is_planned(error):
+                    self.fail_statement(node, handle)
+                raise
+
+    def fail_statement(self, node, handle):
+        own = [each for each in self.savepoints if each.handle is handle]
+        if own and node.via == ORM and node.how != "sql":
+            own[-1].is_rolled_back = True  # `save()` marks the innermost `atomic()` block
+        if self.is_active and not (handle.is_own or self.transaction.open_savepoints):
+            self.transaction.must_abort = "a statement failed outside any savepoint"
+
+    def on_read(self, node, _):
+        return self.using(self.find_handle(node), runs_sql=True)
+
+    def on_flush(self, node, _):
+        return self.using(self.find_handle(node))
+
+    @contextmanager
+    def on_set_tenant(self, node, _):
+        handle = self.find_handle(node)
+        setting = Setting(f"é{node.number}", handle, node.db, self.transaction, not self.is_active)
+        with self.using(handle, runs_sql=True):
+            self.model.settings.append(setting)
+            yield
+        is_autocommit = node.via == ORM and not (self.is_active or self.savepoints)
+        setting.binds_owner = setting.binds_others = not is_autocommit
+        for effect in self.model.effects:  # other tasks may be writing
+            if effect.kind == "row" and effect.details and effect.frame.task is not None:
+                effect.details.add(setting.tenant)
+
+    @contextmanager
+    def on_commit(self, node, _):
+        handle = self.find_handle(node)
+        with self.using(handle):
+            yield
+        self.keep(handle)
+        if self.is_active and handle not in self.transaction.senders:
+            handle.history.add(Circumstance.AFTER_EMPTY_COMMIT)
+
+    @contextmanager
+    def on_rollback(self, node, _):
+        handle = self.find_handle(node)
+        try:
+            yield
+        finally:
+            self.discard(handle)
+
+    @contextmanager
+    def on_enlist(self, node, _):
+        handle = self.find_handle(node)
+        with self.using(handle, flushes=False):
+            yield
+        handle.enlisted_in = self.transaction
+        if node.via.startswith("s"):  # `session()` now returns it
+            self.model.provided.setdefault((SESSION, node.db, self.transaction), handle)
+
+    def on_send(self, node, execution):
+        return self.producing("record", execution, db="a", details={syntax.HEADERS[node.header]})
+
+    def on_enqueue(self, _, execution):
+        return self.producing("saga", execution)
+
+    def on_notify(self, _, execution):
+        return self.producing("event", execution)
+
+    def on_raise(self, *_):
+        return nullcontext()
+
+    on_catch = on_concurrently = on_raise
+
+    # Blocks.
+
+    @contextmanager
+    def on_open(self, node, execution):
+        handle = Handle(node.variable, node.dbs, in_block=node.begins)
+        if len(node.dbs) > 1:
+            handle.history.add(Circumstance.TWO_DATABASES)
+        bound = (Handle(node.connection_variable, node.dbs, handle),) if node.is_bound else ()
+        inner = replace(self, sessions=(*self.sessions, handle, *bound))
+        if node.listens:
+            listener = Effect("callback", execution.tag, self, State.SENT, handle, is_finished=True)
+            handle.effects.append(listener)
+            self.model.effects.append(listener)
+        block_end = Deferred()
+
+        @contextmanager
+        def enter_body():
+            yield inner
+            if node.begins:
+                block_end.enter(inner.using(handle) if handle.effects else nullcontext())
+
+        execution.enter_body = enter_body
+        try:
+            with block_end:
+                yield
+            if node.begins and not handle.is_broken:
+                self.keep(handle)
+        except BaseException:
+            if node.begins:
+                self.discard(handle)
+            raise
+        finally:
+            for each in (handle, *bound):
+                self.close(each)
+
+    def close(self, handle):
+        handle.in_block = False
+        keeps_writes = handle in self.transaction.handles and self.commits_by_itself(handle)
+        if keeps_writes and not (self.is_late or handle.is_broken):
+            for effect in handle.list_effects(State.PENDING):
+                self.send(effect)
+        for effect in handle.list_effects(State.SENT):
+            if effect.kind == "callback":
+                effect.drop()
+                if keeps_writes:
+                    effect.leave_undecided(Undecided.UNCOMMITTED_LISTENER)
+            elif keeps_writes and not self.is_late:
+                effect.state = State.KEPT
+        self.discard(handle)
+
+    @contextmanager
+    def on_savepoint(self, node, execution):
+        handle = self.find_handle(node)
+        savepoint = OpenSavepoint(handle)
+        inner = replace(self, savepoints=(*self.savepoints, savepoint))
+        was_broken = handle.is_broken
+        block_start = Deferred()
+        block_end = Deferred()
+        earlier = None
+
+        @contextmanager
+        def enter_body():
+            nonlocal earlier
+            block_start.leave()
+            earlier = {*self.model.settings, *filter(is_on_server, self.model.effects)}
+            earlier -= unfinished
+            yield inner
+            block_end.enter(inner.using(handle))
+
+        execution.enter_body = enter_body
+        unfinished = {each for each in self.model.effects if not each.is_finished}
+        self.transaction.open_savepoints += 1
+        is_cancelled = False
+        try:
+            with block_start, block_end:
+                block_start.enter(self.using(handle))
+                yield
+        except BaseException as error:
+            savepoint.is_rolled_back = True
+            is_cancelled = not isinstance(error, Exception)
+            raise
+        finally:
+            self.transaction.open_savepoints -= 1
+            if earlier is not None and savepoint.is_rolled_back:
+                handle.is_broken = was_broken
+                self.roll_back_to(savepoint, earlier, is_cancelled)
+            if not self.is_active:
+                self.release_settings(handle, early=True)
+
+    def roll_back_to(self, savepoint, earlier, is_cancelled):
+        """Apply a savepoint's rollback to everything that is not `earlier`."""
+        owner = savepoint.handle
+        for handle in self.transaction.handles:
+            handle.history.add(
+                Circumstance.AFTER_SAVEPOINT
+                if handle is owner or not owner.is_sqlalchemy
+                else Circumstance.AFTER_OTHER_SAVEPOINT
+            )
+        for setting in self.model.settings:
+            if setting in earlier or setting.transaction is not self.transaction:
+                continue
+            if setting.db in owner.dbs and is_other_session(setting.handle, owner):
+                setting.binds_others = False
+            elif setting.db in owner.dbs:
+                setting.release()
+        for effect in self.model.effects:
+            if effect in earlier or effect.frame.transaction is not self.transaction:
+                continue
+            if not effect.db or effect.db not in owner.dbs or effect.state is State.DROPPED:
+                continue
+            if effect.state is State.PENDING and effect.handle is not owner:
+                continue
+            if effect.kind == "callback" and owner.via != ORM:
+                continue
+            if is_other_session(effect.handle, owner):  # it stays, or the transaction aborts
+                effect.circumstances.add(Circumstance.DURING_OTHER_SAVEPOINT)
+            elif effect.state is not State.PENDING and not effect.frame.is_sequential_in(
+                savepoint, self
+            ):
+                effect.leave_undecided(Undecided.OTHER_TASK)
+            elif is_cancelled:
+                effect.leave_undecided(Undecided.CANCELLED)
+            else:
+                effect.circumstances.add(Circumstance.IN_SAVEPOINT)
+                effect.drop()
+
+    def is_sequential_in(self, savepoint, opener):
+        """Return True if this place is in a savepoint's block, and cannot outlast that block."""
+        may_outlast = self.task is not opener.task and self.is_loose
+        return savepoint in self.savepoints and not may_outlast
+
+    def on_task(self, node, execution):
+        parent = next(
+            each for each in self.model.nodes.values() if node in getattr(each, "body", ())
+        )
+        is_loose = self.is_loose or parent.how != "group"
+        task = object()
+
+        @contextmanager
+        def enter_body():
+            try:
+                yield self.within(Circumstance.IN_TASK, task=task, is_loose=is_loose)
+            finally:
+                self.transaction.finished_tasks.add(task)
+
+        execution.enter_body = enter_body
+        return nullcontext()
+
+    def on_before_commit(self, _, execution):
+        @contextmanager
+        def enter_body():
+            try:
+                yield self.within(Circumstance.IN_CALLBACK, savepoints=(), is_joined=False)
+            except Exception:
+                self.transaction.must_abort = "a before_commit callback raised"
+                raise
+
+        execution.enter_body = enter_body
+        return nullcontext()
+
+    on_listener = on_before_commit
+
+    def on_after_commit(self, node, execution):
+        def enter_body():
+            caller = replace(self.transaction.opener, sessions=(), is_in_call=True)
+            if current() is None:
+                caller = replace(caller, transaction=self.model.outside, savepoints=())
+            return nullcontext(caller.within(Circumstance.IN_AFTER_COMMIT))
+
+        execution.enter_body = enter_body
+        return self.producing("callback", execution, db=node.db)
+
+    # Transactions.
+
+    @contextmanager
+    def on_call_service(self, _, execution):
+        self.model.is_invalid |= not self.is_active
+        call = Transaction(caller=self.transaction)
+        inner = self.enter_transaction(call, (), self.circumstances)
+
+        @contextmanager
+        def enter_body():
+            try:
+                yield inner.within(Circumstance.IN_SERVICE)
+                call.committed = True
+            finally:
+                inner.end_transaction()
+
+        execution.enter_body = enter_body
+        self.model.transactions.append(call)
+        is_cancelled = False
+        try:
+            yield
+        except BaseException as error:
+            is_cancelled = not isinstance(error, Exception)
+            raise
+        finally:
+            for effect in self.model.effects:
+                if effect.frame.transaction is call and is_cancelled:
+                    effect.leave_undecided(Undecided.CANCELLED)
+                if effect.frame.transaction is call and self.is_late:
+                    self.check_lateness(effect)
+
+    @contextmanager
+    def on_call(self, node, execution):
+        call = RunningCall(self, node)
+        execution.enter_body = call.enter_body
+        try:
+            yield
+        except BaseException as error:
+            call.end(error)
+            raise
+        call.end(None)
+
+    def end_transaction(self):
+        """Commit or discard the remaining changes of the transaction's sessions."""
+        transaction = self.transaction
+        transaction.has_ended = True
+        for handle in transaction.handles:
+            handle.has_left_transaction = True
+            if not transaction.committed and handle not in transaction.senders:
+                handle.history.add(Circumstance.AFTER_EARLY_ABORT)
+            is_kept = transaction.committed and self.commits_by_itself(handle)
+            for effect in handle.list_effects(*UNCOMMITTED):
+                if self.has_suspended(effect.frame):
+                    continue
+                if effect.frame.is_late:  # its task may still flush or commit it
+                    effect.leave_undecided(Undecided.OUTLIVED)
+                elif is_kept:
+                    if effect.state is State.PENDING:
+                        self.send(effect)
+                    effect.state = State.KEPT
+                else:
+                    if (
+                        Circumstance.IN_CALLBACK in effect.circumstances
+                        and effect.state is State.PENDING
+                    ):
+                        effect.leave_undecided(Undecided.LATE_CHANGE)
+                    effect.drop()
+
+
+def is_on_server(effect):
+    return effect.is_finished and effect.state is not State.PENDING
+
+
+def is_other_session(writer, owner):
+    """Return True for two different sessions or connections of SQLAlchemy."""
+    return (
+        writer is not None and writer is not owner and writer.is_sqlalchemy and owner.is_sqlalchemy
+    )
