@@ -90,9 +90,8 @@ class RunningCall:
             for handle in frame.sessions:
                 handle.history.add(Circumstance.AFTER_REQUIRES_NEW)
         if self.attempts:
-            circumstances |= {
-                Circumstance.IN_OWN_RETRY if self.node.retry == "loop" else Circumstance.IN_RETRY
-            }
+            is_own = self.node.retry == "loop"
+            circumstances |= {Circumstance.IN_OWN_RETRY if is_own else Circumstance.IN_RETRY}
             self._owe_early_changes()
         if frame.is_late and self.node.propagation == "required" and frame.must_not_write:
             transaction.caller = frame.transaction

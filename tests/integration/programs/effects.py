@@ -132,6 +132,10 @@ class Handle:
         return self.via not in PROVIDED
 
     @property
+    def is_session(self):
+        return self.via.startswith("s")
+
+    @property
     def is_sqlalchemy(self):
         return self.via not in (CONNECTION, ORM)
 

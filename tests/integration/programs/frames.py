@@ -213,6 +213,9 @@ class Frame:
             effect.state = State.KEPT
         if not self.is_active:
             self.release_settings(handle, early=True)
+        for setting in self.model.settings:
+            if setting.handle is handle and not setting.is_early:
+                setting.is_restored = False
 
     def release_settings(self, handle, *, early):
         for setting in self.model.settings:
@@ -297,7 +300,9 @@ class Frame:
             self.model.settings.append(setting)
             yield
         is_autocommit = node.via == ORM and not (self.is_active or self.savepoints)
-        setting.binds_owner = setting.binds_others = not is_autocommit
+        setting.binds_owner = not is_autocommit
+        setting.binds_others = self.is_active
+        setting.is_restored = setting.is_early or handle.is_session
         for effect in self.model.effects:  # other tasks may be writing
             if effect.kind == "row" and effect.details and effect.frame.task is not None:
                 effect.details.add(setting.tenant)
@@ -325,7 +330,7 @@ class Frame:
         with self.using(handle, flushes=False):
             yield
         handle.enlisted_in = self.transaction
-        if node.via.startswith("s"):  # `session()` now returns it
+        if handle.is_session:  # `session()` now returns it
             self.model.provided.setdefault((SESSION, node.db, self.transaction), handle)
 
     def on_send(self, node, execution):

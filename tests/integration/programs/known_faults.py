@@ -46,9 +46,8 @@ class KnownFault:
 
 def has(program, *kinds):
     """Return True for a program on an engine that has each kind of statement."""
-    return program.configuration.has_engine and set(kinds) <= {
-        type(node) for node in syntax.walk(program)
-    }
+    present = {type(node) for node in syntax.walk(program)}
+    return program.configuration.has_engine and present.issuperset(kinds)
 
 
 def has_retry(program):

@@ -13,9 +13,10 @@ from __future__ import annotations
 import threading
 from collections import Counter
 
+from psycopg.transaction import OutOfOrderTransactionNesting
+
 from . import errors, syntax
 from .effects import (
-    Circumstance,
     Disagreement,
     Transaction,
     compare,
@@ -50,14 +51,21 @@ class Model:
             if not isinstance(error, Exception) or any(error is seen for seen in self.errors):
                 continue
             self.is_invalid |= isinstance(error, NameError)
-            is_expected = errors.is_planned(error) or errors.is_refusal(error)
-            follows_failure = bool(self.errors) and errors.is_consequence(error)
-            is_broken = any(each.is_broken for each in frame.sessions)
-            if not (is_expected or follows_failure or is_broken):
+            if self._is_puzzling(error, frame):
                 kind = f"puzzling {errors.summarize(error)}"
-                places = {Circumstance.LATE} if frame.is_late else set()
-                self.disagree(kind, f"statement {node.number} raised {error!r}", places)
+                self.disagree(kind, f"statement {node.number} raised {error!r}")
             self.errors.append(error)
+
+    def _is_puzzling(self, error, frame):
+        """Return True unless an error is planned, is Syncpoint's, or would occur without it."""
+        if errors.is_planned(error) or errors.is_refusal(error):
+            return False
+        if frame.is_late:  # the transaction's end may interrupt it anywhere
+            return False
+        if frame.task is not None and isinstance(error, OutOfOrderTransactionNesting):
+            return False
+        follows_failure = bool(self.errors) and errors.is_consequence(error)
+        return not (follows_failure or any(each.is_broken for each in frame.sessions))
 
     def compare(self, stored):
         """Return all disagreements, given everything that the run has stored."""

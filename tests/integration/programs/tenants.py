@@ -1,7 +1,8 @@
 """The tenants that a row may have.
 
 A session's SET LOCAL from before the call is in effect for each of its statements, until the
-outermost call ends. One within a transaction applies to all later work on that database.
+outermost call ends. So is one from the session's current transaction, whatever other sessions set.
+Work without settings of its own gets those of others. See "Tenant settings" in the reference.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ class Setting:
 
     Attributes:
         is_early: True if it ran outside any global transaction.
+        is_restored: True while it takes precedence over the later settings of other sessions.
         binds_owner: False once its own session may have lost it.
         binds_others: False once the other users of its connection may have lost it.
     """
@@ -29,6 +31,7 @@ class Setting:
     db: str
     transaction: Transaction
     is_early: bool
+    is_restored: bool = True
     binds_owner: bool = False
     binds_others: bool = False
 
@@ -39,25 +42,25 @@ class Setting:
 def list_allowed_tenants(settings, transaction, handle, db):
     """Return the tenants that may be in effect for a statement, given all settings so far."""
     owner = handle.owner or handle
-    sharers = {each.owner or each for each in transaction.handles}
-    settings = [each for each in settings if each.db == db]
-    early = [each for each in settings if each.is_early]
-    own = [each for each in early if each.handle is owner]
-    sharers |= {each.handle for each in early if each.handle.has_left_transaction}
-    shared = [each for each in early if each.handle in sharers or each.handle.via == ORM]
-    foreign = {each.tenant for each in shared if each.handle is not owner}
-    own_tenants = {each.tenant for each in own}
+    settings = [each for each in settings if each.db == db and _may_apply(each, transaction, owner)]
+    own = [each for each in settings if each.handle is owner]
+    if own and own[-1].binds_owner and own[-1].is_restored:
+        later = settings[settings.index(own[-1]) + 1 :]
+        direct = [each for each in later if not each.handle.is_session]
+        return {each.tenant for each in (own[-1], *direct)}
 
-    allowed = set()
+    # Any session may have run last, and have left its settings behind.
+    allowed = {each.tenant for each in settings if each.is_early or each.handle.is_session}
     for setting in reversed(settings):
-        if setting.is_early or setting.transaction is not transaction:
-            continue
         allowed.add(setting.tenant)
-        is_own = setting.handle is handle
-        if is_own and setting.binds_owner and not foreign:
+        if setting.binds_owner if setting.handle is owner else setting.binds_others:
             return allowed
-        if setting.binds_owner if is_own else setting.binds_others:
-            return allowed | own_tenants | foreign
-    if own and own[-1].binds_owner:
-        return allowed | {own[-1].tenant}
-    return allowed | own_tenants | foreign | {NO_TENANT}
+    return allowed | {NO_TENANT}
+
+
+def _may_apply(setting, transaction, owner):
+    if not setting.is_early:
+        return setting.transaction is transaction
+    handle = setting.handle
+    has_joined = any(handle in (each, each.owner) for each in transaction.handles)
+    return handle is owner or has_joined or handle.has_left_transaction or handle.via == ORM
