@@ -21,7 +21,7 @@ from .effects import (
 from .model import Model
 from .reporting import Deferred, Execution, Locked
 from .syntax import ORM, PROVIDED, SESSION
-from .tenants import Setting, list_allowed_tenants
+from .tenants import NO_TENANT, Setting, list_allowed_tenants
 
 IMMEDIATE_FAILURES = ("bad", "conflict")
 UNCOMMITTED = (State.PENDING, State.SENT)
@@ -136,6 +136,8 @@ class Frame:
             self.model.settings, self.transaction, handle, effect.db
         )
         effect.tenant_circumstances = self.circumstances | (handle.owner or handle).history
+        if Circumstance.IN_AFTER_COMMIT in self.circumstances:  # as after a plain commit
+            effect.details.add(NO_TENANT)
         if self.task is not None:
             effect.details |= {each.tenant for each in self.model.settings}
         self.check_lateness(effect)
