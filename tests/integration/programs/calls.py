@@ -5,8 +5,9 @@ from __future__ import annotations
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 
-from syncpoint import ConfigurationError, Outcome
+from syncpoint import Outcome
 from syncpoint.coordinator.transaction.context import current
+from syncpoint.coordinator.transaction.retries import is_retryable
 
 from .effects import (
     Circumstance,
@@ -110,13 +111,11 @@ class RunningCall:
 
     def _owe_early_changes(self):
         """Expect the changes from before the call in a retry too, unless they have committed."""
-        was_told = any(isinstance(each, ConfigurationError) for each in self.model.errors)
+        if self.node.is_repeated:  # the application may have ignored a final error
+            return
         for effect in self.early_changes:
-            if was_told and self.node.is_repeated:  # the application has ignored the error
-                effect.is_owed = False
-                effect.leave_undecided(Undecided.FAILED_SESSION)
-                effect.may_commit_alone = True
-            elif effect.expect() is not True and effect.state is not State.PENDING:
+            is_discarded = effect.expect() is not True and effect.state is not State.PENDING
+            if is_discarded and not effect.is_forfeited:
                 effect.state = State.PENDING
                 effect.frame = self.frame
                 effect.is_owed = True
@@ -136,6 +135,9 @@ class RunningCall:
             self.model.disagree("a call with a new key returned without running")
         elif error is not None and commits >= records:
             self.model.disagree("a call raised although it committed", repr(error))
+        if error is not None and not is_retryable(error):
+            for effect in self.early_changes:
+                effect.is_forfeited |= effect.state is not State.PENDING
         if self.is_outermost:
             for transaction in self.model.transactions if transactions else ():
                 for handle in transaction.handles:

@@ -153,6 +153,7 @@ class Effect:
         is_finished: True once its statement has returned or raised.
         may_commit_alone: True if it may be stored although its transaction has aborted.
         is_owed: True if it preceded the call and an abort has discarded it. No retry may commit.
+        is_forfeited: True if that abort was not retryable, so that later calls may commit.
     """
 
     kind: str
@@ -166,6 +167,7 @@ class Effect:
     is_finished: bool = False
     may_commit_alone: bool = False
     is_owed: bool = False
+    is_forfeited: bool = False
     circumstances: set = field(default_factory=set)
     tenant_circumstances: set = field(default_factory=set)
 
