@@ -503,10 +503,12 @@ class StoreSQL:
     def lock(self, compares: Sequence[Compare], puts: Iterable[Put], *, exclusive: bool) -> str:
         """Return a select list that takes the locks of `write`, for any comparisons."""
         locks = self._write_locks(compares, {put.key for put in puts}, exclusive=exclusive)
-        return f"{_OUTLAST_FREEZE}, " + ", ".join(
+        calls = " IS NULL, ".join(
             f"pg_advisory_xact_lock{'' if is_exclusive else '_shared'}({_LOCK_CLASS}, {number})"
             for number, is_exclusive in locks
         )
+        # A select list has at most 1,664 entries. An array's elements are evaluated in order too.
+        return f"{_OUTLAST_FREEZE}, cardinality(ARRAY[{calls} IS NULL])"
 
     def lock_reader(self) -> str:
         """Return an expression that is false while another transaction has evaluated it."""
@@ -526,6 +528,10 @@ class StoreSQL:
 
     def verify(self, compares: Sequence[Compare], guard: str) -> str:
         """Return a message that selects whether the guard and the comparisons hold now."""
+        if len(compares) > _MAX_SUBQUERIES:
+            free = LITERALS.bytea_array(item.key for item in compares if _requires_absence(item))
+            guard += f" AND NOT EXISTS (SELECT FROM {self._table} WHERE key = ANY ({free}))"
+            compares = [item for item in compares if not _requires_absence(item)]
         conditions = self._all_conditions(guard, compares, LITERALS)
         return f"SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SELECT {conditions}"
 
@@ -594,6 +600,12 @@ _KEY_AND_VALUE = attrgetter("key", "value")
 _PAIR_COLUMNS = attrgetter("key", "value", "created", "modified")
 _PUT_COLUMNS = attrgetter("key", "value", "extra_key", "extra_value")
 _OR_UPDATE = "ON CONFLICT (key) DO UPDATE SET value = excluded.value, modified = excluded.modified"
+_MAX_SUBQUERIES = 32
+"""Planning a subquery for each key of hundreds of sagas takes seconds, while locks are held."""
+
+
+def _requires_absence(compare: Compare) -> bool:
+    return compare.value == 0 and compare.relation is CompareOperator.EQUAL
 
 
 def _range_settings(access: AccessSet, bind: Binder) -> str:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextvars
 import re
 import secrets
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -188,6 +190,27 @@ async def test_other_commits_take_more_sagas(unlimited, count):
     async with shop.coordinator:
         await shop.enqueue(count)
     assert shop.count_rows() == 1
+
+
+@pytest.mark.long
+async def test_server_that_cannot_prepare_takes_more_sagas_under_a_lock(stock_database):
+    shop = Shop(f"{stock_database}?schema=log_{secrets.token_hex(4)}", stock_database)
+    async with shop.coordinator, shop.coordinator.lock("campaign"):
+        await shop.enqueue(800)  # more advisory locks than a select list has entries
+    assert shop.count_rows() == 1
+
+
+async def test_large_commit_under_a_lock_notices_a_taken_saga_id(stock_database):
+    shop = Shop(f"{stock_database}?schema=log_{secrets.token_hex(4)}", stock_database)
+    async with shop.coordinator, shop.coordinator.lock("campaign"):
+        with pytest.raises(TransactionAborted, match="taken") as raised:
+            async with shop.enqueuing(40):
+                await shop.sagas.enqueue("remind", id="taken")
+                await asyncio.create_task(
+                    shop.sagas.enqueue("remind", id="taken"), context=contextvars.Context()
+                )
+        assert raised.value.retryable
+        assert (shop.count_rows(), len(await shop.sagas.list())) == (0, 1)
 
 
 async def test_start_record_that_no_log_takes_aborts(unlimited):
