@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from datetime import date, datetime
 from decimal import Decimal
 from typing import Any, TypeVar
@@ -39,7 +39,9 @@ def encode_loaded(value: object, encode: Callable[[Any], _Encoded]) -> _Encoded:
             raise UnloadedAttribute(*next(iter(unloaded))) from error
         raise
     unloaded = _find_unloaded(value)
-    if _count_objects(unloaded) != _count_objects(before):
+    if changed := _list_changed(before, unloaded):
+        if any(isinstance(part, Iterator) for part in _walk(value, {})):
+            raise UnloadedAttribute(*changed[0])  # a second encoding would find it empty
         encoded = encode(value)  # the lazy load may have followed the omission
     for (cls, name), instances in unloaded.items():
         if _is_needed(name, instances, lambda: encode(value) == encoded):
@@ -50,8 +52,15 @@ def encode_loaded(value: object, encode: Callable[[Any], _Encoded]) -> _Encoded:
 def _find_unloaded(value: object) -> _Unloaded:
     """Return the unloaded fields of the saved objects in a value, without loading any."""
     unloaded: _Unloaded = {}
+    _walk(value, unloaded)
+    return unloaded
+
+
+def _walk(value: object, unloaded: _Unloaded) -> list[Any]:
+    """Return the parts of a value, and add their unloaded fields to `unloaded`."""
     seen: set[int] = set()
     parts: list[Any] = [value]
+    has_serializer = False
     for part in parts:  # grows while it is read
         cls = type(part)
         if cls in _SCALARS or id(part) in seen:
@@ -69,9 +78,17 @@ def _find_unloaded(value: object) -> _Unloaded:
                 elif state.has_identity and name in state.mapper.attrs:
                     unloaded.setdefault((cls, name), []).append(part)
             parts.append(getattr(part, "__pydantic_extra__", None))
+            has_serializer = has_serializer or _defines_serializer(cls)
+            if has_serializer:  # it can also send relationships and private attributes
+                parts += attributes, getattr(part, "__pydantic_private__", None)
         elif isinstance(part, Mapping):
             parts += part.values()
-    return unloaded
+    return parts
+
+
+def _defines_serializer(cls: type) -> bool:
+    decorators: Any = getattr(cls, "__pydantic_decorators__", None)
+    return bool(decorators and (decorators.model_serializers or decorators.field_serializers))
 
 
 def _get_state(instance: object) -> Any:
@@ -81,8 +98,9 @@ def _get_state(instance: object) -> Any:
     return sys.modules["sqlalchemy"].inspect(instance, raiseerr=False)
 
 
-def _count_objects(unloaded: _Unloaded) -> dict[tuple[type, str], int]:
-    return {attribute: len(instances) for attribute, instances in unloaded.items()}
+def _list_changed(before: _Unloaded, after: _Unloaded) -> list[tuple[type, str]]:
+    """Return the attributes that a different number of objects lack after an encoding."""
+    return [key for key in before | after if len(before.get(key, ())) != len(after.get(key, ()))]
 
 
 def _is_needed(name: str, instances: list[object], encodes_as_before: Callable[[], bool]) -> bool:
@@ -94,9 +112,10 @@ def _is_needed(name: str, instances: list[object], encodes_as_before: Callable[[
     for instance in instances:
         vars(instance)[name] = object()
     try:
-        return not encodes_as_before()
+        is_changed = not encodes_as_before()
     except Exception:
         return True
     finally:
         for instance in instances:
             vars(instance).pop(name, None)
+    return is_changed and encodes_as_before()  # a timestamp or an iterator changes it anyway

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import math
+from collections.abc import Iterable
 from types import MappingProxyType
 from typing import Annotated, Any
 
@@ -30,6 +31,12 @@ class PublicArticle(Table):
 class Article(PublicArticle, table=True):
     title: str = ""
     secret: str = sqlmodel.Field(default="", exclude=True)
+
+
+class Review(Table, table=True):
+    id: int | None = sqlmodel.Field(default=None, primary_key=True)
+    article_id: int = sqlmodel.Field(default=1, foreign_key="article.id")
+    article: Article = sqlmodel.Relationship()
 
 
 class MappedBase(orm.MappedAsDataclass, orm.DeclarativeBase):
@@ -149,7 +156,16 @@ def expire_secret(session):
     return row
 
 
+class Page(pydantic.BaseModel):
+    content: Any
+    numbers: Iterable[int]
+
+
 CORRECT_VALUES = {
+    "iterator beside it": (
+        lambda it: Page(content=expire_secret(it), numbers=[1, 2]),
+        {"content": {"id": 1, "title": "chair"}, "numbers": [1, 2]},
+    ),
     "new object": (lambda _: Article(title="a"), {"id": None, "title": "a"}),
     "model_construct": (lambda _: Line.model_construct(count=1), {"count": 1}),
     "excluded column": (expire_secret, {"id": 1, "title": "chair"}),
@@ -193,6 +209,51 @@ def test_value_that_lacks_nothing_is_encoded(session, case):
 def test_serializer_that_dumps_an_unloaded_model_is_rejected(session):
     value = wrap_in_field(serialize_with(lambda row: row.model_dump()), expire_title(session))
     assert "Article.title is not loaded" in encode_json(value, None).reason
+
+
+def test_serializer_whose_output_varies_needs_no_excluded_column(session):
+    numbers = iter(range(10))
+    annotation = serialize_with(lambda row: row.model_dump() | {"number": next(numbers)})
+    sent = json.loads(encode_json(wrap_in_field(annotation, expire_secret(session)), None))
+    assert sent == {"content": {"id": 1, "title": "chair", "number": 0}}
+
+
+def test_lazy_load_does_not_empty_an_iterator(session):
+    row = wrap_in_field(serialize_with(lambda row: row.title), expire_title(session))
+    rejected = encode_json(Page(content=row, numbers=[1, 2]), None)
+    assert isinstance(rejected, RejectedValue)
+    assert "Article.title is not loaded" in rejected.reason
+
+
+class Wrapper(pydantic.BaseModel):
+    _row: Any = None
+
+    @pydantic.model_serializer
+    def serialize(self):
+        return self._row
+
+
+def test_private_attribute_is_rejected_if_a_serializer_sends_it(session):
+    wrapper = Wrapper()
+    wrapper._row = expire_title(session)
+    assert "Article.title is not loaded" in encode_json(wrapper, None).reason
+
+
+class ReviewedArticle(pydantic.BaseModel):
+    review: Review
+
+    @pydantic.field_serializer("review")
+    def serialize(self, review):
+        return review.article
+
+
+def test_related_row_is_rejected_only_if_a_serializer_sends_it(session):
+    session.add(review := Review(id=1))
+    session.flush()
+    session.expire(review.article, ["title"])
+    assert json.loads(encode_json(review, None)) == {"id": 1, "article_id": 1}
+    rejected = encode_json(ReviewedArticle(review=review), None)
+    assert "Article.title is not loaded" in rejected.reason
 
 
 class Summary(pydantic.BaseModel):
