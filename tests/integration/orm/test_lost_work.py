@@ -122,6 +122,28 @@ async def test_retry_without_the_changes_from_before_the_call_aborts(make, mode,
     assert app.stored == []
 
 
+async def test_retry_that_only_commits_the_changes_from_before_the_call_aborts(make):
+    app = await make(auto_enlist="strict")
+    failures = [TransactionAborted("try again", retryable=True)]
+    commits = []
+
+    def pay(session):
+        app.add(2)
+        session.commit()
+        if failures:
+            raise failures.pop()
+
+    def request():
+        with app.sessions() as session:
+            event.listen(session, "after_commit", commits.append)
+            session.add(Note(id=1))
+            app.call(partial(pay, session), attempts=2)
+
+    with pytest.raises(ConfigurationError, match="a retry would commit without them"):
+        await app.outside(request)
+    assert app.stored == [] and commits == []
+
+
 async def test_retry_without_the_writes_from_before_the_call_aborts(make):
     app = await make(auto_enlist="strict")
     failures = [TransactionAborted("try again", retryable=True)]
