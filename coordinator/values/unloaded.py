@@ -75,7 +75,9 @@ def _walk(value: object, unloaded: _Unloaded) -> list[Any]:
                     parts.append(attributes[name])
                 elif (state := _get_state(part)) is None:
                     parts.append(getattr(part, name, None))  # a slot, or a field without a value
-                elif state.has_identity and name in state.mapper.attrs:
+                elif name in (
+                    state.mapper.attrs if state.has_identity else state.expired_attributes
+                ):
                     unloaded.setdefault((cls, name), []).append(part)
             parts.append(getattr(part, "__pydantic_extra__", None))
             has_serializer = has_serializer or _defines_serializer(cls)
@@ -99,8 +101,9 @@ def _get_state(instance: object) -> Any:
 
 
 def _list_changed(before: _Unloaded, after: _Unloaded) -> list[tuple[type, str]]:
-    """Return the attributes that a different number of objects lack after an encoding."""
-    return [key for key in before | after if len(before.get(key, ())) != len(after.get(key, ()))]
+    """Return the attributes that an encoding has loaded, and that pydantic may have omitted."""
+    keys = (key for key in before | after if records.is_pydantic(key[0]))
+    return [key for key in keys if len(before.get(key, ())) != len(after.get(key, ()))]
 
 
 def _is_needed(name: str, instances: list[object], encodes_as_before: Callable[[], bool]) -> bool:

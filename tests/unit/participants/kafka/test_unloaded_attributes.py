@@ -275,3 +275,17 @@ def test_saga_value_is_not_converted_without_its_attributes(session, unload, ann
     codec = RecordedValueCodec(annotation, "the result")
     with pytest.raises(TransactionError, match=r"Article\.\w+ is not loaded.*refresh"):
         codec.encode({"row": unload(session)})
+
+
+def test_lazy_load_of_a_mapped_dataclass_keeps_an_iterator(session):
+    page = Page(content=expire_title(session, Note), numbers=[1, 2])
+    sent = json.loads(encode_json(page, None))
+    assert sent == {"content": {"id": 1, "title": "chair"}, "numbers": [1, 2]}
+
+
+def test_expired_row_is_rejected_after_its_insert_was_rolled_back(session):
+    session.add(row := Article(id=2, title="desk"))
+    session.flush()
+    session.expire(row)
+    session.rollback()
+    assert isinstance(encode_json(row, None), RejectedValue)
