@@ -40,7 +40,7 @@ class Frame:
     Attributes:
         task: Identifies the task or thread, unless it is that of the transaction's function.
         is_loose: True in a task that can outlast the statement that started it.
-        is_joined: True in a function that has joined the transaction.
+        is_joined: True if this task is in a function that has joined the transaction.
         is_in_call: True within a transactional call, even if its transaction is suspended.
     """
 
@@ -490,7 +490,9 @@ class Frame:
         @contextmanager
         def enter_body():
             try:
-                yield self.within(Circumstance.IN_TASK, task=task, is_loose=is_loose)
+                yield self.within(
+                    Circumstance.IN_TASK, task=task, is_loose=is_loose, is_joined=False
+                )
             finally:
                 self.transaction.finished_tasks.add(task)
 

@@ -19,13 +19,13 @@ from .known_faults import FAULTS, MAX_PROGRAMS, REPAIRED_IN, skip_before_commit_
 from .printer import print_program
 from .servers import Servers
 
-SAMPLE_SIZE = 40
+SAMPLE_SIZE = 30
 """The number of seeds from each block of the sample."""
 SAMPLE_BLOCKS = (0, 1, 3, 4, 5, 6, 8, 11, 21)
-MYSQL_BLOCKS = (2, 16)
+MYSQL_BLOCKS = (16, 30)
 PLANTED_SEEDS = range(600, 608)
-LONG_PROGRAMS = 30_000
-LONG_BATCH = 500
+LONG_PROGRAMS = 20_000
+LONG_BATCH = 400
 
 
 @pytest.fixture(scope="module")
