@@ -561,9 +561,9 @@ def _join_with_connections(session: Session) -> None:
             join_connection(connection)
 
 
-def _join_to_begin(session: Session) -> None:
+def _join_to_begin(session: Session, nested: bool = False) -> None:
     join_session(session)
-    end_optional_transaction(session)
+    end_optional_transaction(session, nested)
 
 
 _SESSION_JOINS: dict[str, Callable[[Session], object]] = {

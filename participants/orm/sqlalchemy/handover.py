@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, NoReturn
+from typing import Any, NoReturn, cast
 from weakref import ref
 
 from sqlalchemy import Connection, Dialect, Engine, inspect
@@ -456,6 +456,8 @@ def _list_statements(connection: Connection) -> list[str]:
 
 def find_inherited_settings(session: Session, dialect: Dialect) -> LocalSettings:
     """Return the settings that the session's transaction has yet to apply on an engine."""
+    if (checkpoint := getattr(guards.get(session), "checkpoint", None)) is not None:
+        return cast(SessionCheckpoint, checkpoint).settings.get(dialect, ())
     root = session.get_transaction()
     if root is None or any(
         each.dialect is dialect for each in sqlalchemy_compat.list_connections(root)
@@ -504,10 +506,10 @@ def _end_after_commit(session: Session, outcome: Outcome) -> None:
         end_optional_transaction(session)
 
 
-def end_optional_transaction(session: Session) -> None:
+def end_optional_transaction(session: Session, nested: bool = False) -> None:
     """End a transaction that exists only to carry settings, so that `begin()` does not raise."""
     root = session.get_transaction()
-    if root is None or not RootState.of(root).is_optional:
+    if nested or root is None or not RootState.of(root).is_optional:
         return
     if not (sqlalchemy_compat.list_connections(root) or session.new or session.dirty):
         root.close()

@@ -212,8 +212,11 @@ def set_default_options(root: SessionTransaction, get: Callable[[Any], dict[str,
     vars(root)["_connection_for_bind"] = acquire_with_defaults
 
 
-def call_before(target: object, hooks: Mapping[str, Callable[[Any], object]]) -> None:
-    """Pass an object to a hook before each of the named methods, which fire no event."""
+def call_before(target: object, hooks: Mapping[str, Callable[..., object]]) -> None:
+    """Pass an object to a hook before each of the named methods, which fire no event.
+
+    The hook of `begin` also receives that method's argument `nested`, if it is given.
+    """
     attributes = vars(target)
     reference = ref(target)  # a strong one would delay the checkin of an abandoned session
     for name in hooks.keys() - attributes:
@@ -221,10 +224,13 @@ def call_before(target: object, hooks: Mapping[str, Callable[[Any], object]]) ->
 
 
 def _call_with_hook(
-    reference: ref[Any], hook: Callable[[Any], object], name: str, /, *args: Any, **options: Any
+    reference: ref[Any], hook: Callable[..., object], name: str, /, *args: Any, **options: Any
 ) -> Any:
     target = reference()
-    hook(target)
+    if name == "begin":
+        hook(target, *args, **options)
+    else:
+        hook(target)
     method = vars(target).get(name)
     if method is None or getattr(method, "func", None) is _call_with_hook:  # no guard replaced it
         method = partial(getattr(type(target), name), target)

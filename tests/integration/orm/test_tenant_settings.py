@@ -156,7 +156,8 @@ async def test_tenant_outlasts_a_call_that_has_not_ended_the_sessions_transactio
         select_tenant(session, "birch")
         app.call(lambda: count(session), attempts=1)
         app.call(lambda: count(session), attempts=1)
-        write(session, 1)
+        with session.begin_nested():
+            write(session, 1)
         session.commit()
         write(session, 2)
         session.commit()
