@@ -39,8 +39,8 @@ from .printer import print_program
 from .schedule import TaskSchedule, ThreadSchedule
 from .stacks import set_up_stack
 
-TIMEOUT = 20.0
-"""The timeout of transactions, and the time after which a held resource counts as a leak."""
+TIMEOUT = 60.0
+LEAK_SECONDS = 20.0
 SETTINGS = {
     "timeout": TIMEOUT,
     "sweep_interval": 60,  # recovery would hide a leaked branch
@@ -50,7 +50,8 @@ SETTINGS = {
 }
 """Background work is rare, because it costs CPU, and changes the path of a slow transaction."""
 STALL_SECONDS = 2.0
-STALLS_IN_A_HANG = 40
+STALLS_IN_A_HANG = 15
+"""A hang is reported before `TIMEOUT`, whose abort the model would accept as a refusal."""
 ATTEMPTS = 3
 IS_CURRENT_SOURCE = Path(syncpoint.__file__).parents[1] == ROOT
 """False for a recorded release, whose private attributes `list_held` does not know."""
@@ -204,7 +205,7 @@ class World:
             return not leaks
 
         with suppress(AssertionError):
-            await until(is_released, timeout=TIMEOUT / 2)
+            await until(is_released, timeout=LEAK_SECONDS)
         return stored, leaks
 
 
