@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from enum import Enum, auto
 from typing import Any
 
@@ -115,6 +115,7 @@ class MySQLBranch:
         self.is_in_orm = False
         self.is_demoted = False
         """True once the server was found read-only, so that its sessions must not be reused."""
+        self.statement_lock: AbstractContextManager[object] | None = None
         self.is_provided = False
         """True on a connection of a `ParticipantPool`, whose state must not outlive the branch."""
         self.has_written = False

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import AsyncIterator, Generator, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import cache, partial
 from importlib import import_module
 from inspect import isawaitable
@@ -228,7 +228,8 @@ class BlockingMySQLCursor(_CursorProxy):
         branch = self.connection._branch
         session = self.connection._session
         branch.ensure_active()  # the lock may belong to another branch by now
-        with session.lock, self._guard(statement):
+        orm_lock = branch.statement_lock if isinstance(branch, MySQLBranch) else None
+        with orm_lock or nullcontext(), session.lock, self._guard(statement):
             return self._recount(statement, getattr(self._cursor, method)(*args, **kwargs))
 
     def close(self) -> None:

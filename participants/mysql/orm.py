@@ -66,6 +66,11 @@ class MySQLORMDatabase:
             return driver.branch
         branch = run_coroutine(transaction, self._branches.enlist(transaction, driver, _FIX))
         branch.is_in_orm = True
+        if not transaction.blocking and branch.session and not branch.session.lock.locked():
+            from ..orm.sqlalchemy.sqlalchemy_compat import get_statement_lock
+
+            # The drivers do not serialize the statements of SQLAlchemy and of `connection()`.
+            branch.session.lock = get_statement_lock(connection) or branch.session.lock
         return branch
 
     def connect_borrowed(self, transaction: Transaction, lock: Any = None) -> Any:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack
 from functools import cache
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol, TypeVar
 
@@ -54,6 +54,8 @@ class ORMBranch(Protocol):
 
     is_provided: bool = False
     """True if a statement that may change the session must make the connection count as lost."""
+    statement_lock: AbstractContextManager[object] | None = None
+    """The lock that SQLAlchemy's statements hold in a synchronous transaction."""
 
     @property
     def is_lost(self) -> bool:

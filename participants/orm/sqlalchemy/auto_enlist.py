@@ -351,12 +351,13 @@ def _on_execute(
 def join_connection(connection: Connection, lock: Any = None) -> ConnectionGuard | None:
     """Enlist a connection if its engine's work must join a transaction, and return its guard."""
     known: ConnectionGuard | None = guards.get(connection)  # type: ignore[assignment]
-    if (held := ORMConnectionState.of(connection).held) is not None:
-        with held:  # its guard exists before its local settings are known
+    state = ORMConnectionState.of(connection)
+    if state.held is not None:
+        with state.held:  # its guard exists before its local settings are known
             known = _resume_held_connection(connection)
     found = None
     if _may_join(known):
-        reject_interrupted(connection, ORMConnectionState.of(connection).interrupted_by)
+        reject_interrupted(connection, state.interrupted_by)
         found = _find(connection.dialect)
     if known is not None or found is None:
         if current_snapshot() is not None:  # saves two calls for each statement

@@ -27,7 +27,7 @@ from syncpoint.coordinator.transaction.context import (
 )
 
 from ...sql_scanner import Effect, Summary, may_write, scan, split_statements
-from ..direct_writes import SavepointRecords
+from ..direct_writes import SavepointRecords, get_runner
 from ..interface import ROLLBACK_FIXTURE_HINT, SQLDatabase, is_branch_over, unwrap_proxy
 from . import nested_sagas, sqlalchemy_compat
 from .local_settings import OwnSettings, SettingsSwitch, find_tenant_settings, may_change_settings
@@ -327,12 +327,11 @@ class ConnectionGuard(Guard):
 
     def _notify_others(self, savepoint: tuple[str, str] | None, *, is_write: bool) -> None:
         """Consider the effects of a write or a savepoint on those who share the connection."""
-        runner = threading.get_ident() if self.transaction.blocking else asyncio.current_task()
         if savepoint and not self.connection.in_nested_transaction():
-            self._runner = runner
+            self._runner = get_runner()
             self._scope.savepoint_owners.add(self)
         if self._scope.savepoint_owners:
-            self._mark_interleaved(None if is_write else runner)
+            self._mark_interleaved(None if is_write else get_runner())
         if savepoint is None:
             for note_write in list(self._scope.expiring.values()):
                 note_write(self.connection)

@@ -242,6 +242,7 @@ class SharedConnection:
         branch = self.database.begin(self.transaction, self.dbapi_connection, lock)
         branch = self.branch or branch
         branch.is_provided = self._is_provided
+        branch.statement_lock = self.statement_lock
         return branch
 
     def require_branch(self) -> ORMBranch:

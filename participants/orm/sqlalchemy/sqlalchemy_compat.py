@@ -471,7 +471,7 @@ def replace_proxy(connection: Connection, proxy: Any) -> None:
 def can_track_transaction(adapter: Any) -> bool:
     """Return True if the DBAPI adapter of asyncpg has its modes and transaction where expected."""
     names = ("_transaction", "isolation_level", "readonly", "deferrable")
-    return all(hasattr(adapter, name) for name in names)
+    return all(map(partial(hasattr, adapter), names))
 
 
 def get_statement_lock(adapter: Any) -> Any:

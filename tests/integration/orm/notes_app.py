@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 from functools import partial
 
 import pytest
@@ -109,3 +111,13 @@ class App:
 
 def count(target):
     return target.scalar(select(func.count(Note.id)))
+
+
+def run_concurrently(app, *calls):
+    """Run each function in a task or thread of the current transaction, and wait for them."""
+    if app.is_async:
+        await_only(asyncio.gather(*map(greenlet_spawn, calls)))
+        return
+    with ThreadPoolExecutor(len(calls)) as threads:
+        for future in [threads.submit(copy_context().run, call) for call in calls]:
+            future.result()

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
-from contextvars import copy_context
 from functools import partial
 from operator import methodcaller
 
@@ -14,12 +11,12 @@ from sqlalchemy import event, insert
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
-from sqlalchemy.util import await_only, greenlet_spawn
+from sqlalchemy.util import await_only
 
 from syncpoint import ConfigurationError, TransactionAborted, TransactionError
 from syncpoint.coordinator.transaction.context import current
 from syncpoint.participants.orm.sqlalchemy.enlisted_connection import ConnectionGuard
-from tests.integration.orm.notes_app import Note, count, on
+from tests.integration.orm.notes_app import Note, count, on, run_concurrently
 from tests.support.waiting import until, until_blocking
 
 pytestmark = on("psycopg", "asyncpg")
@@ -77,19 +74,10 @@ async def test_write_that_waited_behind_a_savepoint_aborts_with_its_rollback(mak
         app.add(1)
         steps.append("stored")
 
-    def endpoint():
-        calls = roll_back_savepoint, store
-        if app.is_async:
-            await_only(asyncio.gather(*map(greenlet_spawn, calls)))
-            return
-        with ThreadPoolExecutor(2) as threads:
-            for future in [threads.submit(copy_context().run, call) for call in calls]:
-                future.result()
-
     monkeypatch.setattr(ConnectionGuard, "after_execute", hold_savepoint)
     monkeypatch.setattr(ConnectionGuard, "_lock_statement", note_write)
     with pytest.raises(TransactionAborted, match="savepoint was rolled back after another task"):
-        await app.run(endpoint)
+        await app.run(lambda: run_concurrently(app, roll_back_savepoint, store))
     assert app.stored == []
 
 

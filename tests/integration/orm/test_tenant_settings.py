@@ -5,20 +5,17 @@ A row's `body` defaults to the tenant, so each test compares the tenants with wh
 
 from __future__ import annotations
 
-import asyncio
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, nullcontext, suppress
-from contextvars import copy_context
 from functools import partial
 
 import pytest
 from sqlalchemy import event, text
 from sqlalchemy.orm import Session
-from sqlalchemy.util import await_only, greenlet_spawn
+from sqlalchemy.util import await_only
 
 from syncpoint import ConfigurationError, TransactionAborted, TransactionError
 from syncpoint.participants.orm.sqlalchemy.local_settings import SettingsSwitch
-from tests.integration.orm.notes_app import Note, count, on
+from tests.integration.orm.notes_app import Note, count, on, run_concurrently
 
 POSTGRES_DRIVERS = ["psycopg", "psycopg2", "psycopg_async", "asyncpg"]
 on_postgres = on("psycopg", "asyncpg", among=POSTGRES_DRIVERS)
@@ -263,16 +260,8 @@ async def test_tenants_of_listeners_stay_apart_in_concurrent_sessions(app):
             for key in keys:
                 write(session, key)
 
-    def endpoint():
-        calls = partial(store, "ash", range(10)), partial(store, "birch", range(10, 20))
-        if app.is_async:
-            await_only(asyncio.gather(*map(greenlet_spawn, calls)))
-            return
-        with ThreadPoolExecutor(2) as threads:
-            for future in [threads.submit(copy_context().run, call) for call in calls]:
-                future.result()
-
-    await app.run(endpoint)
+    calls = partial(store, "ash", range(10)), partial(store, "birch", range(10, 20))
+    await app.run(lambda: run_concurrently(app, *calls))
     assert read_tenants(app) == ["ash"] * 10 + ["birch"] * 10
 
 
