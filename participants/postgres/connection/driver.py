@@ -49,6 +49,11 @@ class Driver(ABC):
         """The connection's state, without a round trip."""
 
     @property
+    def is_busy(self) -> bool:
+        """True if a statement is known to be running. The state of asyncpg does not show that."""
+        return self.state is ConnectionState.BUSY
+
+    @property
     @abstractmethod
     def backend_pid(self) -> int:
         """The process id from the login, which a pooler makes up."""

@@ -71,6 +71,11 @@ class AdaptedAsyncpgDriver(AsyncpgDriver):
             and sqlalchemy_compat.can_track_transaction(dbapi_connection)
         )
 
+    @property
+    def is_busy(self) -> bool:
+        lock = sqlalchemy_compat.get_statement_lock(self._dbapi_connection)
+        return lock is not None and lock.locked()
+
     async def begin(self) -> None:
         await self.run_queued("SELECT 1")  # that layer begins only for a statement
 

@@ -477,7 +477,7 @@ class DriverConnection:
         if session.closed:
             hint = _KEEP_CONNECTION if session.driver.is_async and not session.defers_guard else ""
             raise BranchRejected(_LOST.format(self._name) + hint, retryable=True)
-        if session.driver.state is ConnectionState.BUSY:
+        if session.driver.is_busy:
             raise BranchRejected(_STILL_RUNNING.format(self._name))
         if session.driver.state is ConnectionState.IDLE:
             raise self._reject_early_end()
