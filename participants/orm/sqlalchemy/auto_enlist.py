@@ -430,7 +430,8 @@ def _join_earlier_connection(
     modes = {key: options[key] for key in MODES if key in options}
     try:
         if checkpoint is not None:
-            checkpoint.save_settings(connection, settings)
+            if connection.in_transaction():  # or they were saved when that ended
+                checkpoint.save_settings(connection, settings)
             scope.release_at_end(checkpoint.resume, connection)
         elif session is not None:
             scope.release_at_end(resume_session, session, connection)

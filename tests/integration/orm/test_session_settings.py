@@ -101,6 +101,8 @@ async def test_retry_keeps_the_tenant_after_a_failed_flush_on_the_other_database
             session.add(Note(id=1, body="too long for the column of a note"))
             with pytest.raises(DBAPIError):
                 session.flush()
+            with pytest.raises(TransactionAborted):
+                session.commit()
             raise failures.pop()
         return app.read_tenants(session)
 
