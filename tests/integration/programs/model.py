@@ -64,7 +64,9 @@ class Model:
             return False
         if frame.task is not None and isinstance(error, OutOfOrderTransactionNesting):
             return False
-        follows_failure = bool(self.errors) and errors.is_consequence(error)
+        # Another task's failure may reach the server before the model.
+        may_have_failed = bool(self.errors) or frame.task is not None
+        follows_failure = may_have_failed and errors.is_consequence(error)
         return not (follows_failure or any(each.is_broken for each in frame.sessions))
 
     def compare(self, stored):

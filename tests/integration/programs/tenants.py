@@ -42,7 +42,16 @@ class Setting:
 def list_allowed_tenants(settings, transaction, handle, db):
     """Return the tenants that may be in effect for a statement, given all settings so far."""
     owner = handle.owner or handle
-    settings = [each for each in settings if each.db == db and _may_apply(each, transaction, owner)]
+    settings = [each for each in settings if each.db == db]
+    current = [each for each in settings if _may_apply(each, transaction, owner)]
+    # Settings that outlast a call have the values that the call has left.
+    lasting = {each.handle for each in current if each.is_early}
+    ended = (each for each in settings if each.transaction.has_ended and each.transaction.committed)
+    left = {each.tenant for each in ended if each.handle in lasting}
+    return left | _list_current_tenants(current, owner)
+
+
+def _list_current_tenants(settings, owner):
     own = [each for each in settings if each.handle is owner]
     if own and own[-1].binds_owner and own[-1].is_restored:
         later = settings[settings.index(own[-1]) + 1 :]
