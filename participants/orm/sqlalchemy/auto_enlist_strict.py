@@ -22,6 +22,7 @@ from sqlalchemy.orm import InstanceState, ORMExecuteState, Session, SessionTrans
 
 from syncpoint.adapter import TransactionError
 from syncpoint.coordinator.runtime.log_setup import log_transaction
+from syncpoint.coordinator.transaction.context import suspend_transaction
 
 from . import sqlalchemy_compat
 from .enlisted_connection import ConnectionGuard
@@ -40,6 +41,7 @@ from .expiry import (
 from .handover import SessionCheckpoint, has_recorded_write
 from .scope import EnlistMode, Scope, guards
 from .shared_connection import end_locally, refuse
+from .state import RootState
 
 logger = logging.getLogger("syncpoint.transactional")
 
@@ -78,6 +80,8 @@ class AutoSessionGuard(SessionGuard):
         self._has_discarded = False
         if (root := session.get_transaction()) is not None:
             self.watch(root)
+            if reject := RootState.of(root).reject_commit:
+                self.override(root, commit=reject)
 
     def _leave(self, is_committed: bool) -> None:
         is_left_open = self._is_abandoned and not self._has_ended_root
@@ -348,7 +352,9 @@ class AutoSessionGuard(SessionGuard):
             sqlalchemy_compat.call_muted(session, "after_transaction_end", muted)
             if self._has_discarded:
                 reject = partial(_reject_late_commit, self.transaction)
-                vars(Session.begin(session))["commit"] = reject
+                with suspend_transaction():  # or it would join the caller of `requires_new`
+                    root = Session.begin(session)
+                vars(root)["commit"] = RootState.of(root).reject_commit = reject
         elif session.in_transaction():
             super()._apply_outcome(is_committed=True)
             return

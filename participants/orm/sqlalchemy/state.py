@@ -130,6 +130,7 @@ class RootState(AttachedState[SessionTransaction]):
         settings: The local settings on each engine that has any.
         has_lost_settings: True if some settings could not be read. It rejects all statements.
         retried_name: The name of the global transaction, if its abort was retryable.
+        reject_commit: Raises in place of its commit, if the session's changes were discarded.
         is_optional: True if the application may call `begin()` to replace it while it is unused.
     """
 
@@ -137,6 +138,7 @@ class RootState(AttachedState[SessionTransaction]):
     settings: dict[Dialect, LocalSettings] | None = None
     has_lost_settings = False
     retried_name: str | None = None
+    reject_commit: Callable[..., None] | None = None
     is_optional = False
 
 

@@ -165,6 +165,24 @@ async def test_call_does_not_commit_a_write_from_before_it(make):
     assert app.stored == []
 
 
+@pytest.mark.parametrize("is_in_caller", [False, True])
+async def test_late_commit_of_changes_that_requires_new_discarded_raises(make, is_in_caller):
+    app = await make(auto_enlist="strict")
+
+    def outer(session):
+        app.call(partial(session.add, Note(id=1)), propagation="requires_new")
+        if is_in_caller:
+            session.commit()
+
+    def request():
+        with app.sessions() as session:
+            app.call(partial(outer, session), attempts=1)
+            session.commit()
+
+    with pytest.raises(TransactionError, match="changes were discarded"):
+        await app.outside(request)
+
+
 async def test_session_continues_after_a_call_has_used_only_its_connection(make):
     app = await make(auto_enlist="strict")
 
