@@ -113,6 +113,7 @@ class Handle:
         owner: For the connection to which a session is bound, that session.
         in_block: True while its `begin()` block is open.
         is_broken: True after a failed flush, so that SQLAlchemy may reject its further use.
+        was_refused: True once Syncpoint has rejected its use, so that it may not have joined.
         has_left_transaction: True once a global transaction that it had joined has ended.
         history: Circumstances that may have affected its tenant.
     """
@@ -122,6 +123,7 @@ class Handle:
     owner: Handle | None = None
     in_block: bool = False
     is_broken: bool = False
+    was_refused: bool = False
     has_left_transaction: bool = False
     enlisted_in: Transaction | None = None
     effects: list = field(default_factory=list)

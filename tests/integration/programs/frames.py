@@ -6,6 +6,7 @@ import re
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 
+from syncpoint import ConfigurationError
 from syncpoint.coordinator.transaction.context import current
 
 from . import errors, syntax
@@ -165,6 +166,7 @@ class Frame:
         try:
             yield
         except Exception as error:
+            handle.was_refused |= isinstance(error, ConfigurationError)
             if suspended and errors.is_refusal(error):  # the session belongs to that transaction
                 for effect, frame in suspended.items():
                     effect.frame = frame
@@ -205,7 +207,7 @@ class Frame:
         for effect in handle.list_effects(*UNCOMMITTED):
             if effect.kind == "row":
                 effect.drop()
-        has_joined = handle in self.transaction.handles
+        has_joined = handle in self.transaction.handles and not handle.was_refused
         self.release_settings(handle, early=not has_joined)
 
     def keep(self, handle):

@@ -10,6 +10,7 @@ those for settings.
 
 from __future__ import annotations
 
+import re
 import threading
 from collections import Counter
 
@@ -62,12 +63,19 @@ class Model:
             return False
         if frame.is_late:  # the transaction's end may interrupt it anywhere
             return False
-        if frame.task is not None and isinstance(error, OutOfOrderTransactionNesting):
+        if frame.task is not None and self._is_savepoint_conflict(error):
             return False
         # Another task's failure may reach the server before the model.
         may_have_failed = bool(self.errors) or frame.task is not None
         follows_failure = may_have_failed and errors.is_consequence(error)
         return not (follows_failure or any(each.is_broken for each in frame.sessions))
+
+    def _is_savepoint_conflict(self, error):
+        """Return True if the error can come from another task's `transaction()` block."""
+        savepoints = (each for each in self.nodes.values() if isinstance(each, syntax.Savepoint))
+        has_block = any(each.via == syntax.CONNECTION for each in savepoints)
+        is_missing = re.search('savepoint "[^"]*" does not exist', str(error), re.IGNORECASE)
+        return has_block and (isinstance(error, OutOfOrderTransactionNesting) or bool(is_missing))
 
     def compare(self, stored):
         """Return all disagreements, given everything that the run has stored."""
