@@ -30,6 +30,7 @@ class Model:
     def __init__(self, program, run):
         self.configuration = program.configuration
         self.nodes = {node.number: node for node in syntax.walk(program)}
+        self._has_tasks = any(isinstance(each, syntax.Task) for each in self.nodes.values())
         self.run = run
         self.lock = threading.RLock()
         self.executions = Counter()
@@ -63,10 +64,10 @@ class Model:
             return False
         if frame.is_late:  # the transaction's end may interrupt it anywhere
             return False
-        if frame.task is not None and self._is_savepoint_conflict(error):
+        if self._has_tasks and self._is_savepoint_conflict(error):
             return False
         # Another task's failure may reach the server before the model.
-        may_have_failed = bool(self.errors) or frame.task is not None
+        may_have_failed = bool(self.errors) or self._has_tasks
         follows_failure = may_have_failed and errors.is_consequence(error)
         return not (follows_failure or any(each.is_broken for each in frame.sessions))
 
