@@ -25,9 +25,13 @@ RENAMED = {
 MOVED_CONSTANTS = {
     "syncpoint.coordinator.engine.recovery": "syncpoint.coordinator.engine.recovery.sweeps",
     "syncpoint.participants.kafka.relay": "syncpoint.participants.kafka.relay.rounds",
+    "syncpoint.participants.orm.sqlalchemy.handover": (
+        "syncpoint.participants.orm.sqlalchemy.held_connection"
+    ),
     "syncpoint.saga.worker.steps.step_context": "syncpoint.saga.worker.steps.held_entry",
 }
-"""For a module that was split, the part that has the constants that a release's tests patch."""
+"""For a module that was split, the part that has the constants and private names that a release's
+tests use."""
 
 # Aliases are resolved on first use, so they add no import cycle.
 _ALIASES = """
@@ -70,7 +74,8 @@ import importlib, sys, types
 
 class _SplitModule(types.ModuleType):
     def __getattr__(self, name):
-        if not name.isupper():
+        is_private = name.startswith("_") and not name.startswith("__")
+        if not (name.isupper() or is_private):
             raise AttributeError(name)
         # Stored here too, or `monkeypatch` would undo its change by deleting the attribute.
         return vars(self).setdefault(name, getattr(importlib.import_module({target!r}), name))
