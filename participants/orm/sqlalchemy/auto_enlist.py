@@ -61,7 +61,6 @@ from .expiry import expire_unmodified, kept
 from .handover import (
     SessionCheckpoint,
     end_optional_transaction,
-    find_inherited_settings,
     hand_over_connection,
     resume_session,
 )
@@ -79,6 +78,7 @@ from .scope import (
     reject_interrupted,
     reject_twophase,
 )
+from .session_settings import find_inherited_settings
 from .shared_connection import (
     MODES,
     ConnectionHandle,
@@ -431,7 +431,7 @@ def _join_earlier_connection(
     try:
         if checkpoint is not None:
             if connection.in_transaction():  # or they were saved when that ended
-                checkpoint.save_settings(connection, settings)
+                checkpoint.settings.save(connection, settings)
             scope.release_at_end(checkpoint.resume, connection)
         elif session is not None:
             scope.release_at_end(resume_session, session, connection)
@@ -645,5 +645,5 @@ def _on_session_begin(
     guard = guards.get(session)
     if connection not in guards and isinstance(guard, SessionGuard):
         guard.reject_outside_writes(connection)
-    if isinstance(guard, AutoSessionGuard) and guard.checkpoint.settings and not transaction.nested:
-        guard.checkpoint.provide_settings(connection)
+    if isinstance(guard, AutoSessionGuard) and not transaction.nested:
+        guard.checkpoint.settings.provide(connection)

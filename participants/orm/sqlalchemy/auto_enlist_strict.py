@@ -122,7 +122,7 @@ class AutoSessionGuard(SessionGuard):
         for connection in sqlalchemy_compat.list_connections(root):
             self._join(connection)
         if root.is_active:
-            self.checkpoint.connect_for_settings()
+            self.checkpoint.settings.connect()
             sqlalchemy_compat.prepare_transaction(root)
         if not sqlalchemy_compat.is_prepared(root):
             SessionTransaction.commit(root)  # raises SQLAlchemy's error

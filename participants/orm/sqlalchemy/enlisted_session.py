@@ -187,8 +187,8 @@ class SessionGuard(Guard):
         if not self.session.is_active:
             self.abort()  # usually a failed flush has given the reason already
             return
-        if self.checkpoint is not None and self.checkpoint.settings and self._keeps_settings:
-            self.checkpoint.save_final_settings()
+        if self.checkpoint is not None and self.checkpoint.settings.saved and self._keeps_settings:
+            self.checkpoint.settings.read_final()
         try:
             self._prepare_root()
         except InvalidRequestError:

@@ -354,7 +354,7 @@ class SQLAlchemyIntegration:
                 bind = next(iter(sqlalchemy_compat.list_session_connections(target)), bind)
             joined = _begin(scope, database, bind, lock)
             if isinstance(guard, AutoSessionGuard):
-                guard.checkpoint.connect_for_settings()
+                guard.checkpoint.settings.connect()
             guard = guard or joined
         elif guard is not None:
             _begin(scope, database, bind, lock)

@@ -10,10 +10,10 @@ an asynchronous session cannot load on access.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, NoReturn, cast
+from typing import Any, NoReturn
 from weakref import ref
 
 from sqlalchemy import Connection, Dialect, Engine, inspect
@@ -33,16 +33,10 @@ from . import sqlalchemy_compat
 from .expiry import copy_loaded, defer_expiry
 from .local_settings import (
     apply_settings,
-    build_settings,
-    can_choose_rows,
-    find_tenant_settings,
-    list_own_names,
-    may_change_settings,
-    read_settings,
     use_driver,
 )
-from .savepoints import list_binds
 from .scope import guards
+from .session_settings import SessionSettings
 from .shared_connection import MODES
 from .state import (
     ConnectionOptions,
@@ -112,19 +106,13 @@ class SessionCheckpoint:
     `removed` is an item whose removal from a collection enlists the session. `pop()` fires its
     event afterwards, but that change belongs to the transaction.
 
-    The settings belong to the checkpoint for as long as the session is enlisted, whichever of its
-    transactions and connections end meanwhile. Afterwards they pass to its next transaction.
-
     Raises:
         ConfigurationError: An abort has discarded changes or settings that preceded the previous
             `enlist`. This transaction aborts too.
     """
 
     _has_left = False
-    _has_lost_settings = False
-    _has_lost_tenant = False
     _has_lost_writes = False
-    _final_settings: Mapping[Dialect, LocalSettings] = {}
 
     def __init__(
         self,
@@ -138,16 +126,12 @@ class SessionCheckpoint:
         root = session.get_transaction()
         holder = root or sqlalchemy_compat.get_ended_block(session)
         inherited = None if holder is None else RootState.of(holder)
-        self.settings = dict(inherited.settings) if inherited and inherited.settings else {}
-        """The local settings on each engine that has any."""
+        self.settings = SessionSettings(session, inherited)
         self.is_in_block = sqlalchemy_compat.is_in_block(session)
         self.options = get_options(root) if root else (inherited and inherited.options) or {}
         self._transaction: ref[Any] = ref(transaction)  # a connection may keep the checkpoint
         self.session = session
         self._is_async = dialect.is_async
-        self._unapplied = set(self.settings)
-        """The engines whose settings have yet to be applied in this transaction."""
-        self._has_used_settings = bool(self.settings) and not (inherited and inherited.is_optional)
         self._resume_block: Callable[[], None] = lambda: None
         self._values: dict[InstanceState[Any], dict[str, Any]] = {}
         self._instances: list[object] = []  # a state does not keep its object alive
@@ -186,7 +170,7 @@ class SessionCheckpoint:
     def take_over(self) -> None:
         """Keep the session's connections and objects for the transaction. Sends nothing."""
         self._resume_block = sqlalchemy_compat.suspend_ended_block(self.session)
-        if (self.settings or self.options) and not self.session.in_transaction():
+        if (self.settings.saved or self.options) and not self.session.in_transaction():
             self._pass_on(self.options, is_optional=False)  # from the ended block
         self._save_objects()
 
@@ -212,24 +196,7 @@ class SessionCheckpoint:
         """
         if self.session in guards and resume_session(self.session, connection):
             ORMConnectionState.of(connection).checkpoint = self
-            self.provide_settings(connection)
-
-    def save_settings(
-        self, connection: Connection, settings: LocalSettings, *, is_used: bool = True
-    ) -> None:
-        """Remember the result of `hand_over_connection`. `is_used` is False if it does not join."""
-        self._unapplied.discard(connection.dialect)
-        if not settings:
-            self.settings.pop(connection.dialect, None)
-            return
-        self.settings[connection.dialect] = settings
-        self._has_used_settings |= is_used
-        # Only a participant's settings can be read, so an engine such as its replica shares them.
-        for other in sqlalchemy_compat.list_session_connections(self.session):
-            state = ORMConnectionState.of(other)
-            is_unreadable = state.checkpoint is self and state.participant is None
-            if is_unreadable and other.dialect.driver == connection.dialect.driver:
-                self.settings[other.dialect] = settings
+            self.settings.provide(connection)
 
     def save_unjoined(self, connection: Connection, *, commits: bool) -> None:
         """Save the state of a connection that has not joined, before its transaction ends."""
@@ -247,64 +214,11 @@ class SessionCheckpoint:
                 connection, database, keeps_settings=True, commits=commits
             )
             if settings:
-                self.save_settings(connection, settings, is_used=False)
+                self.settings.save(connection, settings, is_used=False)
         except (ConfigurationError, DBAPIError):  # it has done more than read, or is lost
             are_lost = True
-        if are_lost and connection.dialect not in self.settings:
-            self._note_lost_settings(statements)
-
-    def _note_lost_settings(self, statements: list[str]) -> None:
-        for statement in statements:
-            summary = scan(statement, "postgresql")
-            if may_change_settings(summary) and "transaction" not in statement.lower().split():
-                self._has_lost_settings = True
-                self._has_lost_tenant |= "set_config" in summary.calls  # its name may be bound
-                self._has_lost_tenant |= bool(find_tenant_settings(statement, None))
-
-    def save_final_settings(self) -> None:
-        """Before a commit that the settings outlast, read the values that the function has left."""
-        if not self._has_tenant:
-            return
-        final: dict[Dialect, LocalSettings] = dict.fromkeys(
-            self.settings.keys() - self._unapplied, ()
-        )
-        self._final_settings = final
-        for connection in sqlalchemy_compat.list_session_connections(self.session):
-            guard: Any = guards.get(connection)
-            if guard is None or connection.dialect not in final:
-                continue
-            names = list_own_names(self.settings[connection.dialect])
-            names |= guard.settings.names if guard.settings else set()
-            with suppress(DBAPIError):  # the commit reports a failed transaction
-                guard.activate_settings()
-                values = read_settings(connection, sorted(names)) if names else {}
-                final[connection.dialect] = build_settings(connection.dialect, values)
-
-    @property
-    def _has_tenant(self) -> bool:
-        """True if the session itself has made a setting that can choose rows."""
-        names = (name for each in self.settings.values() for name in list_own_names(each))
-        return any(map(can_choose_rows, names))
-
-    def provide_settings(self, connection: Connection) -> None:
-        """Apply the settings to a connection on which the session has just begun."""
-        if not (settings := self.settings.get(connection.dialect)):
-            return
-        self._unapplied.discard(connection.dialect)
-        self._has_used_settings = True
-        guard: Any = guards.get(connection)
-        if guard is None:
-            apply_settings(connection, settings)
-        else:
-            guard.inherit_settings(settings)
-            guard.activate_settings()
-
-    def connect_for_settings(self) -> None:
-        """In a retry, apply the settings at a point where the first attempt's connections join."""
-        for bind in list(list_binds(self.session)) if self._unapplied else ():
-            if bind.dialect in self._unapplied:
-                self._unapplied.remove(bind.dialect)
-                Session.connection(self.session, {"bind": bind})
+        if are_lost:
+            self.settings.note_unreadable(connection.dialect, statements)
 
     def leave(self, is_committed: bool, *, keeps_settings: bool = False) -> None:
         """Finish after the session's transaction has ended, and prepare a retry after an abort.
@@ -317,16 +231,14 @@ class SessionCheckpoint:
         if not is_committed:
             self._restore()
             return
-        if not (self.is_in_block or self.settings):
+        if not (self.is_in_block or self.settings.saved):
             return
-        self._has_lost_settings = self._has_lost_tenant
+        self.settings.end_with_commit()
         if sqlalchemy_compat.get_ended_block(self.session) is not None:
-            self.settings = {**self.settings, **self._final_settings} if self._has_tenant else {}
             self._pass_on({}, is_optional=False)
-        elif self._has_tenant and keeps_settings:
-            self.settings |= self._final_settings
+        elif self.settings.saved and keeps_settings:
             self._pass_on({}, is_optional=True)
-        elif self._has_tenant and (outermost := _find_outermost()) is not None:
+        elif self.settings.saved and (outermost := _find_outermost()) is not None:
             self._pass_on({}, is_optional=True)
             outermost.after_end(partial(_end_after_commit, self.session))
 
@@ -356,12 +268,10 @@ class SessionCheckpoint:
         transaction = self._transaction()
         retried_name = None
         if transaction is None or not transaction._hooks.may_be_retried:
-            self._has_lost_settings = self._has_lost_tenant
-            if not (self._has_used_settings or self._has_tenant):
-                self.settings = {}
+            self.settings.end_with_final_abort()
         elif self._changes or self._has_lost_writes:
             retried_name = _get_name(transaction)
-        is_optional = not (self._has_used_settings or self.options)
+        is_optional = not (self.settings.are_used or self.options)
         self._pass_on(self.options, is_optional=is_optional, retried_name=retried_name)
 
     def _pass_on(
@@ -373,21 +283,21 @@ class SessionCheckpoint:
         has ended, only another call can use the session, so they stay with that transaction.
         """
         session = self.session
+        settings = self.settings
         block = sqlalchemy_compat.get_ended_block(session)
-        if block is None and not (
-            self.settings or options or self._has_lost_settings or retried_name is not None
-        ):
+        has_state = settings.saved or settings.are_lost or options or retried_name is not None
+        if block is None and not has_state:
             return
         with suspend_transaction():  # or it would join the caller of `requires_new`
             root = block or session.get_transaction() or Session.begin(session)
         state = RootState.of(root)
-        state.settings = self.settings
+        state.settings = settings.saved
         state.is_optional = is_optional
         state.retried_name = retried_name
         reuse_options(root, options)
         if is_optional:
             sqlalchemy_compat.call_before(session, {"begin": end_optional_transaction})
-        if self._has_lost_settings:
+        if settings.are_lost:
             state.has_lost_settings = True
             vars(root)[sqlalchemy_compat.ACQUIRE_CONNECTION] = _reject_connection
 
@@ -416,18 +326,18 @@ class SessionHandover(SessionCheckpoint):
         super().__init__(transaction, session, bind.dialect, has_read=self.connection is not None)
         if self.connection is not None:
             settings = _end_read(self.connection, database, keeps_settings=True)
-            self.save_settings(self.connection, settings)
+            self.settings.save(self.connection, settings)
 
     def enter(self) -> None:
         """Apply the local settings in the branch first."""
         if self.connection is not None:
             self._apply_settings(self.connection)
-        elif self.settings:
+        elif self.settings.saved:
             self.session.connection()  # applies the deferred settings
         super().enter()
 
     def _apply_settings(self, connection: Connection) -> None:
-        apply_settings(connection, self.settings.get(connection.dialect, ()))
+        apply_settings(connection, self.settings.saved.get(connection.dialect, ()))
 
     def cancel(self) -> None:
         """Let the session continue on its own, because the branch could not begin."""
@@ -452,18 +362,6 @@ def has_recorded_write(connection: Connection) -> bool:
 def _list_statements(connection: Connection) -> list[str]:
     history = ORMConnectionState.of(connection).history
     return [statement for statement, _ in (history and history.statements) or ()]
-
-
-def find_inherited_settings(session: Session, dialect: Dialect) -> LocalSettings:
-    """Return the settings that the session's transaction has yet to apply on an engine."""
-    if (checkpoint := getattr(guards.get(session), "checkpoint", None)) is not None:
-        return cast(SessionCheckpoint, checkpoint).settings.get(dialect, ())
-    root = session.get_transaction()
-    if root is None or any(
-        each.dialect is dialect for each in sqlalchemy_compat.list_connections(root)
-    ):
-        return ()
-    return (RootState.of(root).settings or {}).get(dialect, ())
 
 
 def resume_session(session: Session, connection: Connection) -> bool:
@@ -547,10 +445,3 @@ def reuse_options(root: SessionTransaction, options: ConnectionOptions) -> None:
     if options:
         RootState.of(root).options = options
         sqlalchemy_compat.set_default_options(root, get_defaults)
-
-
-def apply_inherited(transaction: SessionTransaction, connection: Connection) -> None:
-    """Apply the settings of a session's transaction, unless the connection's guard has them."""
-    has_own = getattr(guards.get(connection), "settings", None) is not None
-    if not has_own and (settings := RootState.of(transaction).settings):
-        apply_settings(connection, settings.get(connection.dialect, ()))

@@ -39,8 +39,8 @@ from ..watched_databases import (
     is_watched,
 )
 from . import after_end, auto_enlist, enlisted_connection, sqlalchemy_compat
-from .handover import apply_inherited
 from .scope import guards
+from .session_settings import apply_inherited
 from .state import EngineState, ORMConnectionState, RootState, SessionState
 
 _OTHER_WRITES = frozenset(("copy", "rename", "notify"))
