@@ -137,8 +137,6 @@ class RunningCall:
             self.model.disagree("a call raised although it committed", repr(error))
         if error is not None and not is_retryable(error):
             for effect in self.early_changes:
-                if effect.is_owed and effect.state is State.PENDING:  # the error has reported it
-                    effect.drop()
                 effect.is_forfeited |= effect.state is not State.PENDING
         if self.is_outermost:
             for transaction in self.model.transactions if transactions else ():

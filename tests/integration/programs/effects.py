@@ -22,6 +22,7 @@ class Undecided(StrEnum):
     CANCELLED = "a task was cancelled during the statement or the commit"
     OUTLIVED = "a task outlived the transactional function"
     OTHER_TASK = "a savepoint was rolled back while another task used its connection"
+    BOUND_CONNECTION = "a session's savepoint surrounded a write on the Connection that it uses"
     FAILED_SESSION = "an unplanned error interrupted a session with uncommitted changes"
     LATE_CHANGE = "a before_commit callback changed a strict session, and did not call commit()"
     UNCOMMITTED_LISTENER = "a session with an after_commit listener never called commit()"

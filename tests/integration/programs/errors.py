@@ -39,6 +39,10 @@ def is_refusal(error):
     return isinstance(error, TransactionError)
 
 
+def reports_lost_changes(error):
+    return is_refusal(error) and "a retry would commit without them" in str(error)
+
+
 def is_consequence(error):
     return CONSEQUENCES.search(f"{type(error).__name__}: {error}") is not None
 

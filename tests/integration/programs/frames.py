@@ -465,8 +465,11 @@ class Frame:
                 continue
             if effect.kind == "callback" and owner.via != ORM:
                 continue
-            if is_other_session(effect.handle, owner):  # it stays, or the transaction aborts
+            is_other = is_other_session(effect.handle, owner)
+            if is_other and self.model.configuration.auto_enlist:  # it stays, or everything aborts
                 effect.circumstances.add(Circumstance.DURING_OTHER_SAVEPOINT)
+            elif is_other and owner.is_session:
+                effect.leave_undecided(Undecided.BOUND_CONNECTION)
             elif effect.state is not State.PENDING and not effect.frame.is_sequential_in(
                 savepoint, self
             ):

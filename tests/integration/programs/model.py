@@ -18,6 +18,7 @@ from psycopg.transaction import OutOfOrderTransactionNesting
 
 from . import errors, syntax
 from .effects import (
+    Circumstance,
     Disagreement,
     Transaction,
     compare,
@@ -56,7 +57,16 @@ class Model:
             if self._is_puzzling(error, frame):
                 kind = f"puzzling {errors.summarize(error)}"
                 self.disagree(kind, f"statement {node.number} raised {error!r}")
+            if errors.reports_lost_changes(error):
+                self._forfeit_early_changes()
             self.errors.append(error)
+
+    def _forfeit_early_changes(self):
+        """Stop expecting discarded changes from before a call, since the application was told."""
+        for effect in self.effects:
+            if Circumstance.EARLY in effect.circumstances and effect.is_owed:
+                effect.drop()
+            effect.is_forfeited |= Circumstance.EARLY in effect.circumstances
 
     def _is_puzzling(self, error, frame):
         """Return True unless an error is planned, is Syncpoint's, or would occur without it."""
