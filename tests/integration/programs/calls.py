@@ -79,8 +79,6 @@ class RunningCall:
             transaction.must_abort = "its function raised"
             raise
         transaction.exit = "returned"
-        if transaction.joined_functions and self.model.configuration.own_tasks:
-            transaction.must_abort = "a function that had joined was still running"
 
     def _begin_attempt(self, real):
         frame = self.frame
@@ -105,6 +103,9 @@ class RunningCall:
         def end(outcome):
             with self.model.lock:
                 transaction.committed = outcome is Outcome.COMMITTED
+                # One that ends during the `before_commit` callbacks is still in time.
+                if transaction.joined_functions and self.model.configuration.own_tasks:
+                    transaction.must_abort = "a function that had joined was still running"
                 inner.end_transaction()
 
         real.after_end(end, first=True)
