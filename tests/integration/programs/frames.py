@@ -294,7 +294,8 @@ class Frame:
         return self.using(self.find_handle(node), runs_sql=True)
 
     def on_flush(self, node, _):
-        return self.using(self.find_handle(node))
+        handle = self.find_handle(node)
+        return self.using(handle) if handle.list_effects(State.PENDING) else nullcontext()
 
     @contextmanager
     def on_set_tenant(self, node, _):
