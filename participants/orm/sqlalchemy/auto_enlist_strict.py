@@ -26,7 +26,7 @@ from syncpoint.coordinator.transaction.context import suspend_transaction
 
 from . import sqlalchemy_compat
 from .enlisted_connection import ConnectionGuard
-from .enlisted_session import SessionGuard
+from .enlisted_session import CONCURRENT_USE, SessionGuard
 from .expiry import (
     copy_loaded,
     defer_expiry,
@@ -44,9 +44,6 @@ from .shared_connection import end_locally, refuse
 from .state import RootState
 
 logger = logging.getLogger("syncpoint.transactional")
-
-_CONCURRENT_USE = "isce"
-"""SQLAlchemy's error code for a session that is in the middle of another operation."""
 
 
 class AutoSessionGuard(SessionGuard):
@@ -335,7 +332,7 @@ class AutoSessionGuard(SessionGuard):
                 session.dispatch.after_rollback(session)
         except InvalidRequestError as error:
             # A task that is still waiting for the session's connection gets an error of its own.
-            if error.code != _CONCURRENT_USE:
+            if error.code != CONCURRENT_USE:
                 raise
         finally:
             if self._ended:

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 from sqlalchemy import ClauseElement, Connection, Dialect, Engine, event, inspect
-from sqlalchemy.exc import InvalidRequestError
+from sqlalchemy.exc import InvalidRequestError, ResourceClosedError
 from sqlalchemy.orm import Mapper, Session, object_mapper
 
 from syncpoint.adapter import (
@@ -38,6 +38,9 @@ from .shared_connection import (
     doom,
     refuse,
 )
+
+CONCURRENT_USE = "isce"
+"""SQLAlchemy's error code for a session that is in the middle of another operation."""
 
 
 class SessionGuard(Guard):
@@ -177,7 +180,16 @@ class SessionGuard(Guard):
 
     def _before_commit(self) -> Any:
         self._scope.check_after_callbacks()
-        return self._scope.run(self._prepare_commit)
+        return self._scope.run(self._prepare_unless_in_use)
+
+    def _prepare_unless_in_use(self) -> None:
+        try:
+            self._prepare_commit()
+        except InvalidRequestError as error:
+            is_in_use = error.code == CONCURRENT_USE or isinstance(error, ResourceClosedError)
+            if not is_in_use:
+                raise
+            self._abort_interrupted_flush()
 
     def _prepare_commit(self) -> None:
         """Run SQLAlchemy's part of a commit. The session sends no statement afterwards."""
@@ -185,15 +197,13 @@ class SessionGuard(Guard):
             self._abort_interrupted_flush()
             return
         if not self.session.is_active:
+            if sqlalchemy_compat.is_prepared(self._root):  # by another thread's commit()
+                self._abort_interrupted_flush()
             self.abort()  # usually a failed flush has given the reason already
             return
         if self.checkpoint is not None and self.checkpoint.settings.saved and self._keeps_settings:
             self.checkpoint.settings.read_final()
-        try:
-            self._prepare_root()
-        except InvalidRequestError:
-            if not self.transaction._is_doomed:  # type: ignore[attr-defined]
-                raise  # otherwise another task has closed the session, and the abort says so
+        self._prepare_root()
         self._reject_statements()
 
     def _reject_statements(self) -> None:

@@ -1,12 +1,16 @@
-"""A function that returns while one of its tasks runs a statement on asyncpg."""
+"""A function that returns while one of its tasks or threads still uses the connection."""
 
 from __future__ import annotations
 
 import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import copy_context
 
 import psycopg
 import pytest
-from sqlalchemy import text
+from sqlalchemy import event, text
 
 from syncpoint import TransactionAborted
 from tests.integration.orm.notes_app import App
@@ -35,3 +39,30 @@ async def test_running_statement_aborts_without_a_retry(database, second_databas
             await asyncio.gather(*tasks, return_exceptions=True)
     await app.given.dispose()
     assert not raised.value.retryable
+
+
+async def test_commit_in_a_running_thread_aborts_with_the_fix(database, second_database):
+    app = App(database, "psycopg", second_database, auto_enlist="strict")
+    is_committing, has_returned = threading.Event(), threading.Event()
+
+    def hold_commit(_):
+        is_committing.set()
+        has_returned.wait()
+
+    def commit_late():
+        with suppress(Exception), app.sessions() as session:
+            event.listen(session.connection(), "commit", hold_commit)
+            session.commit()
+
+    def start_and_return():
+        threads.submit(copy_context().run, commit_late)
+        is_committing.wait()
+
+    async with app.coordinator:
+        with ThreadPoolExecutor(1) as threads:
+            try:
+                with pytest.raises(TransactionAborted, match="wait for that task or thread first"):
+                    await app.run(start_and_return)
+            finally:
+                has_returned.set()
+    app.engine.dispose()
