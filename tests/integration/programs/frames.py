@@ -585,6 +585,8 @@ class Frame:
                     continue
                 if effect.frame.is_late:  # its task may still flush or commit it
                     effect.leave_undecided(Undecided.OUTLIVED)
+                    if not transaction.committed:  # the abort may have discarded it
+                        effect.leave_undecided(Undecided.FAILED_SESSION)
                 elif is_kept:
                     if effect.state is State.PENDING:
                         self.send(effect)
