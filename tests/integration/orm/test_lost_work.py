@@ -160,7 +160,7 @@ async def test_call_does_not_commit_a_write_from_before_it(make):
             session.execute(insert(Note), {"id": 1})
             app.call(partial(session.add, Note(id=2)), attempts=1)
 
-    with pytest.raises(ConfigurationError, match="transaction that (has|may have) written"):
+    with pytest.raises(ConfigurationError, match=r"transaction that (has|may have) written"):
         await app.outside(request)
     assert app.stored == []
 

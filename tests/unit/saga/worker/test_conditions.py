@@ -49,6 +49,7 @@ INTERNAL = {
     *("StoreLockTimeout", "UnknownClass", "InvalidSignature", "_Retry"),
     *("NoSuchSchedule", "SagaIdTaken", "TriggeredMeanwhile", "_Changed"),
     *("Crashed", "AnswerLost", "RetryLimitExceeded", "_EndOfTest"),
+    *("ProposalUnstorable", "UnloadedAttribute"),
 }
 """Exceptions that Syncpoint translates or handles itself, or raises only in its tools."""
 
