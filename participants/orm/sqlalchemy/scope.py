@@ -474,7 +474,8 @@ def reject_interrupted(target: object, aborted: ref[Transaction] | None) -> None
 
 
 def reject_use_in_ended_block(target: object) -> NoReturn:
-    raise SessionOver(
+    """Raise the exception that SQLAlchemy would, with the cause and the fix."""
+    raise InvalidRequestError(
         f"the {type(target).__name__} cannot be used in the rest of its begin() or begin_nested() "
         "block, which has a closed transaction since a transactional function returned or raised. "
         "Fix: move the block into the function, and let the function wait for its tasks and threads"

@@ -10,6 +10,7 @@ from functools import partial
 
 import pytest
 from sqlalchemy import event, text
+from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session
 from sqlalchemy.util import await_only
 
@@ -193,7 +194,7 @@ async def test_tenant_lasts_for_each_call_in_the_callers_block(app):
                 )
                 with pytest.raises(TransactionAborted):
                     app.call(failing_once(app, session.connection, None), attempts=1)
-                with pytest.raises(TransactionError, match="move the block into the function"):
+                with pytest.raises(InvalidRequestError, match="move the block into the function"):
                     session.add(Note(id=3))
             with session.begin():
                 write(session, 4)

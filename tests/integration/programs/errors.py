@@ -36,7 +36,8 @@ def is_planned(error):
 
 
 def is_refusal(error):
-    return isinstance(error, TransactionError)
+    # In an ended block, Syncpoint keeps SQLAlchemy's exception and gives it its own message.
+    return isinstance(error, TransactionError) or "move the block into the function" in str(error)
 
 
 def reports_lost_changes(error):
