@@ -62,6 +62,7 @@ from .handover import (
     SessionCheckpoint,
     end_optional_transaction,
     hand_over_connection,
+    is_retry_without_changes,
     resume_session,
 )
 from .held_connection import allows_sharing, find_conflicting_settings
@@ -540,6 +541,8 @@ def join_session(
     if checkpoint.is_in_block:  # in a retry, the ended block rejects these before any event
         call_before(session, dict.fromkeys(("add", "add_all", "merge"), join_session))
         call_before(session, _SESSION_JOINS)
+    if checkpoint.changes:
+        call_before(session, {"flush": join_retry})
     before_retry = cast(Any, found[0])._hooks.before_retry
     if candidate.is_async and session.identity_map and before_retry is not None:
         before_retry.append(partial(scope.run, _reload, session))
@@ -549,6 +552,15 @@ def join_session(
     for connection in connections:
         guard.reject_outside_writes(connection)
     return guard
+
+
+def join_retry(session: Session | None) -> None:
+    """Enlist a session whose changes the previous attempt has discarded, which raises.
+
+    Without them, neither a flush nor the change of a discarded object fires a session event.
+    """
+    if session is not None and is_retry_without_changes(session):
+        join_session(session)
 
 
 def _reload(session: Session) -> None:

@@ -41,6 +41,7 @@ from .shared_connection import MODES
 from .state import (
     ConnectionOptions,
     LocalSettings,
+    ObjectState,
     ORMConnectionState,
     RootState,
     SessionAbort,
@@ -106,6 +107,9 @@ class SessionCheckpoint:
     `removed` is an item whose removal from a collection enlists the session. `pop()` fires its
     event afterwards, but that change belongs to the transaction.
 
+    Attributes:
+        changes: The number of objects with unflushed changes from before the transaction.
+
     Raises:
         ConfigurationError: An abort has discarded changes or settings that preceded the previous
             `enlist`. This transaction aborts too.
@@ -136,8 +140,11 @@ class SessionCheckpoint:
         self._values: dict[InstanceState[Any], dict[str, Any]] = {}
         self._instances: list[object] = []  # a state does not keep its object alive
         changed = (inspect(instance) for instance in session.dirty if session.is_modified(instance))
-        self._changes = len(session.new) + len(session.deleted)
-        self._changes += sum(not _is_only_change(state, removed) for state in changed)
+        self.changes = len(session.new) + len(session.deleted)
+        self.changes += sum(not _is_only_change(state, removed) for state in changed)
+        if self.changes:
+            for instance in session.new:
+                ObjectState.of(inspect(instance)).added_to = ref(session)
         self._state = SessionState.of(session)
         abort = self._state.abort
         self._has_read = has_read or (abort is not None and abort.has_read)
@@ -158,7 +165,7 @@ class SessionCheckpoint:
                 "rolled the writes back, so a retry would commit without them: write inside the "
                 "transactional function",
             )
-        if (is_retry or abort.has_read) and self._changes < abort.lost_changes:
+        if (is_retry or abort.has_read) and self.changes < abort.lost_changes:
             abort.lost_changes = 0
             _reject(
                 transaction,
@@ -261,7 +268,7 @@ class SessionCheckpoint:
                     set_committed_value(instance, name, value)
                 restored[state] = list(values)
         self._state.abort = SessionAbort(
-            restored, self._has_read, self._changes, self._has_lost_writes
+            restored, self._has_read, self.changes, self._has_lost_writes
         )
         if restored and not self._has_read:
             defer_expiry(session, list(restored))
@@ -269,7 +276,7 @@ class SessionCheckpoint:
         retried_name = None
         if transaction is None or not transaction._hooks.may_be_retried:
             self.settings.end_with_final_abort()
-        elif self._changes or self._has_lost_writes:
+        elif self.changes or self._has_lost_writes:
             retried_name = _get_name(transaction)
         is_optional = not (self.settings.are_used or self.options)
         self._pass_on(self.options, is_optional=is_optional, retried_name=retried_name)
@@ -351,6 +358,15 @@ class SessionHandover(SessionCheckpoint):
         self._save_objects()
         self.session.rollback()
         self.leave(is_committed=False)
+
+
+def is_retry_without_changes(session: Session) -> bool:
+    """Return True if the active transaction repeats one that discarded the session's changes."""
+    transaction = active_transaction()
+    root = session.get_transaction() or sqlalchemy_compat.get_ended_block(session)
+    if transaction is None or root is None:
+        return False
+    return RootState.of(root).retried_name == _get_name(transaction)
 
 
 def has_recorded_write(connection: Connection) -> bool:

@@ -142,6 +142,16 @@ class RootState(AttachedState[SessionTransaction]):
     is_optional = False
 
 
+class ObjectState(AttachedState[InstanceState[Any]]):
+    """The record of a mapped object.
+
+    Attributes:
+        added_to: The session in which it was pending when that joined a global transaction.
+    """
+
+    added_to: ref[Session] | None = None
+
+
 @dataclass
 class SessionAbort:
     """The effects of an abort that the session's next `enlist` must consider.

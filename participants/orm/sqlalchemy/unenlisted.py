@@ -41,7 +41,7 @@ from ..watched_databases import (
 from . import after_end, auto_enlist, enlisted_connection, sqlalchemy_compat
 from .scope import guards
 from .session_settings import apply_inherited
-from .state import EngineState, ORMConnectionState, RootState, SessionState
+from .state import EngineState, ObjectState, ORMConnectionState, RootState, SessionState
 
 _OTHER_WRITES = frozenset(("copy", "rename", "notify"))
 _PURE_FUNCTIONS = frozenset(("count", "sum", "min", "max", "avg", "cast", "coalesce", "lower"))
@@ -197,28 +197,35 @@ def _on_session_begin(
 def _on_change(state: InstanceState[Any], value: Any = None, *_: object, **__: object) -> Any:
     """Attribute the change of an object to the transaction in whose context it is made."""
     if get_current() is not None:
-        _note_change(state.session)
+        _note_object_change(state)
     return value
 
 
 def _on_remove(state: InstanceState[Any], value: Any, *_: object, **__: object) -> None:
     if get_current() is not None:
-        _note_change(state.session, removed=value)
+        _note_object_change(state, removed=value)
 
 
-def _note_change(session: Session | None, *_: object, removed: object = None) -> None:
+def _note_object_change(state: InstanceState[Any], removed: object = None) -> None:
+    if (session := state.session) is not None:
+        _note_change(session, removed=removed)
+    elif (added_to := ObjectState.of(state).added_to) is not None:
+        auto_enlist.join_retry(added_to())
+
+
+def _note_change(session: Session, *_: object, removed: object = None) -> None:
     """Like `_note_use`. The flush may run in another task, so the change itself is the write."""
     _note_use(session, removed=removed)
-    if (transaction := get_write_tracker()) is not None and session is not None:
+    if (transaction := get_write_tracker()) is not None:
         after_end.check_session(session)
         if session in guards or session.bind in guards:
             record_write(transaction)
 
 
-def _note_use(session: Session | None, *_: object, removed: object = None) -> None:
+def _note_use(session: Session, *_: object, removed: object = None) -> None:
     """Enlist a session, or check it before the commit: a framework may commit it later."""
     transaction = active_transaction()
-    if transaction is None or session is None or auto_enlist.join_session(session, removed=removed):
+    if transaction is None or auto_enlist.join_session(session, removed=removed):
         return
     scheduled = SessionState.of(session).checked_by
     if (scheduled is None or scheduled() is not transaction) and (candidates := find_candidates()):

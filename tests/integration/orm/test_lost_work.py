@@ -132,6 +132,31 @@ async def test_retry_that_only_commits_the_changes_from_before_the_call_aborts(m
     assert app.stored == [] and commits == []
 
 
+@pytest.mark.parametrize("use", ["flush", "change"])
+async def test_retry_that_only_uses_a_discarded_object_aborts(make, use):
+    app = await make(auto_enlist=True)
+    failures = [TransactionAborted("try again", retryable=True)]
+    note = Note(id=1)
+
+    def pay(session):
+        app.add(2)
+        if use == "flush":
+            session.flush()
+        else:
+            note.body = "paid"
+        if failures:
+            raise failures.pop()
+
+    def request():
+        with app.sessions() as session:
+            session.add(note)
+            app.call(partial(pay, session), attempts=2)
+
+    with pytest.raises(ConfigurationError, match="a retry would commit without them"):
+        await app.outside(request)
+    assert app.stored == []
+
+
 async def test_retry_without_the_writes_from_before_the_call_aborts(make):
     app = await make(auto_enlist="strict")
     failures = [TransactionAborted("try again", retryable=True)]
