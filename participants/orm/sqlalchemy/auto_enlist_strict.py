@@ -121,6 +121,8 @@ class AutoSessionGuard(SessionGuard):
         if root.is_active:
             self.checkpoint.settings.connect()
             sqlalchemy_compat.prepare_transaction(root)
+        elif self._is_committing:
+            self._flush_late()
         if not sqlalchemy_compat.is_prepared(root):
             SessionTransaction.commit(root)  # raises SQLAlchemy's error
         if session.identity_map:

@@ -51,6 +51,7 @@ class SessionGuard(Guard):
         checkpoint: The state that the session had before it joined, if it is the application's.
     """
 
+    _is_committing = False
     _write_checks: tuple[tuple[Connection, Callable[..., None]], ...] = ()
 
     def __init__(
@@ -207,8 +208,14 @@ class SessionGuard(Guard):
         self._reject_statements()
 
     def _reject_statements(self) -> None:
+        self._is_committing = True
         reject = self._reject_late_statement
         self.override(self.session, get_bind=reject, begin_nested=reject, flush=self._flush_late)
+
+    def check_change(self) -> None:
+        """Reject another task's change in a `begin()` block that would end without a flush."""
+        if self._is_committing and sqlalchemy_compat.is_in_block(self.session):
+            self._reject_late_statement()
 
     def _flush_late(self, *_: object, **__: object) -> None:
         if self.has_unflushed_changes:

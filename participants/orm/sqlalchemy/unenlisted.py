@@ -39,6 +39,7 @@ from ..watched_databases import (
     is_watched,
 )
 from . import after_end, auto_enlist, enlisted_connection, sqlalchemy_compat
+from .enlisted_session import SessionGuard
 from .scope import guards
 from .session_settings import apply_inherited
 from .state import EngineState, ObjectState, ORMConnectionState, RootState, SessionState
@@ -218,7 +219,9 @@ def _note_change(session: Session, *_: object, removed: object = None) -> None:
     _note_use(session, removed=removed)
     if (transaction := get_write_tracker()) is not None:
         after_end.check_session(session)
-        if session in guards or session.bind in guards:
+        if isinstance(guard := guards.get(session), SessionGuard):
+            guard.check_change()
+        if guard is not None or session.bind in guards:
             record_write(transaction)
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import nullcontext, suppress
+from contextvars import copy_context
 from functools import partial
 from operator import methodcaller
 
@@ -11,7 +13,7 @@ from sqlalchemy import event, insert
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
-from sqlalchemy.util import await_only
+from sqlalchemy.util import await_only, greenlet_spawn
 
 from syncpoint import ConfigurationError, TransactionAborted, TransactionError
 from syncpoint.coordinator.transaction.context import current
@@ -282,6 +284,40 @@ async def test_callback_that_changes_a_flushed_session_aborts(make, mode, commit
 
     with pytest.raises(TransactionAborted, match="changed a session after its last flush"):
         await app.outside(request)
+    assert app.stored == []
+
+
+@pytest.mark.parametrize("mode", ["strict", True])
+@pytest.mark.parametrize("has_block", [False, True])
+async def test_task_that_changes_its_session_during_the_commit_fails(make, mode, has_block):
+    app = await make(auto_enlist=mode)
+    errors = []
+
+    def store():
+        with app.sessions() as session, session.begin() if has_block else nullcontext():
+            count(session)
+            yield
+            session.add(Note(id=1))
+            if not has_block:
+                session.commit()
+
+    def resume(steps):
+        try:
+            next(steps, None)
+        except TransactionError as error:
+            errors.append(str(error))
+
+    def endpoint():
+        steps = store()
+        next(steps)
+        finish = partial(copy_context().run, run_concurrently, app, partial(resume, steps))
+        if app.is_async:
+            context = copy_context()
+            finish = partial(asyncio.create_task, greenlet_spawn(resume, steps), context=context)
+        current().after_end(lambda _: finish(), first=True)
+
+    await app.run(endpoint)
+    assert errors == ["this session's transaction is committing: finish its work in the body"]
     assert app.stored == []
 
 
