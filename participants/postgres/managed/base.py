@@ -32,6 +32,7 @@ from psycopg.adapt import AdaptersMap
 from psycopg.pq import ConnStatus, PipelineStatus, TransactionStatus
 from psycopg.pq.abc import PGcancelConn
 from psycopg.rows import Row
+from psycopg.transaction import OutOfOrderTransactionNesting
 
 from syncpoint.coordinator.engine.limiter import ConcurrencySlot
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
@@ -566,6 +567,11 @@ class BaseManagedConnection(BaseConnection[Row]):
         """Record a statement's error; raise `TransactionError` if the connection was ended."""
         if self._end_reason:
             raise self._unusable_error() from error
+        if isinstance(error, OutOfOrderTransactionNesting):  # psycopg has sent nothing
+            self.mark_rollback_only(
+                f"transaction() blocks on {self.context.participant} overlapped, so a block that "
+                "failed could not be rolled back: use savepoints in one task or thread at a time"
+            )
         if self.failure and error.sqlstate == IN_FAILED_TRANSACTION:
             return  # it only refers to the earlier error
         message = "a statement on {participant} failed: {error}"

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from contextvars import copy_context
 
 import pytest
+from psycopg.transaction import OutOfOrderTransactionNesting
 from sqlalchemy.exc import IntegrityError
 
-from syncpoint import Sagas
+from syncpoint import Sagas, TransactionAborted
 from tests.integration.differential.engine_run import entered, wait
 from tests.integration.orm.notes_app import App, Note, count, on
 
@@ -199,3 +200,16 @@ async def test_rollback_does_not_warn_of_its_own_writes_or_of_reads(app, count_w
 
     await app.run(work)
     assert (app.stored, count_warnings("write-rolled-back")) == ([1, 2, 6], 0)
+
+
+@on_psycopg
+async def test_block_that_cannot_roll_back_because_of_another_aborts(app):
+    def work():
+        failing = entered(app.connect().transaction(force_rollback=True))
+        with suppress(OutOfOrderTransactionNesting), ExitStack() as other_task, failing:
+            wait(app.connect().execute(INSERT, (2,)))
+            other_task.enter_context(entered(app.connect().transaction()))
+
+    with pytest.raises(TransactionAborted, match="blocks on notes overlapped"):
+        await app.run(work)
+    assert app.stored == [1]
