@@ -32,6 +32,7 @@ UNCOMMITTED = (State.PENDING, State.SENT)
 class OpenSavepoint:
     handle: Handle
     is_rolled_back: bool = False
+    has_failed_flush: bool = False
 
 
 @dataclass(frozen=True, eq=False)
@@ -100,6 +101,11 @@ class Frame:
     def has_suspended(self, other):
         return other.is_active and other.transaction is not self.transaction
 
+    def is_held_by_suspended(self, handle):
+        """Return True if a session belongs to a running transaction other than this one."""
+        others = (each for each in self.model.transactions if each is not self.transaction)
+        return any(handle in each.handles and not each.has_ended for each in others)
+
     # Sessions and their work.
 
     def find_handle(self, node):
@@ -160,15 +166,15 @@ class Frame:
             self.transaction.handles.add(handle)
         if flushed or runs_sql:
             self.transaction.senders.add(handle)
-        suspended = {each: each.frame for each in flushed if self.has_suspended(each.frame)}
+        origins = {each: each.frame for each in flushed}
         for effect in flushed:
             self.send(effect)
         try:
             yield
         except Exception as error:
             handle.was_refused |= isinstance(error, ConfigurationError)
-            if suspended and errors.is_refusal(error):  # the session belongs to that transaction
-                for effect, frame in suspended.items():
+            if errors.is_refusal(error) and self.is_held_by_suspended(handle):
+                for effect, frame in origins.items():
                     effect.frame = frame
                     effect.state = State.PENDING
             elif any(effect.tag in IMMEDIATE_FAILURES for effect in flushed):
@@ -200,6 +206,7 @@ class Frame:
         handle.is_broken = True
         if own := [each for each in self.savepoints if each.handle is handle]:
             own[-1].is_rolled_back = True
+            own[-1].has_failed_flush = True
         else:
             self.discard(handle)
 
@@ -419,7 +426,7 @@ class Frame:
             earlier = {*self.model.settings, *filter(is_on_server, self.model.effects)}
             earlier -= unfinished
             yield inner
-            block_end.enter(inner.using(handle))
+            block_end.enter(inner.using(handle, flushes=not savepoint.has_failed_flush))
 
         execution.enter_body = enter_body
         unfinished = {each for each in self.model.effects if not each.is_finished}
@@ -464,6 +471,8 @@ class Frame:
                 continue
             if effect.state is State.PENDING and effect.handle is not owner:
                 continue
+            if effect.state is State.PENDING and savepoint.has_failed_flush:
+                continue  # it was added after the rollback, as in plain SQLAlchemy
             if effect.kind == "callback" and owner.via != ORM:
                 continue
             is_other = is_other_session(effect.handle, owner)
@@ -579,9 +588,11 @@ class Frame:
             handle.has_left_transaction = True
             if not transaction.committed and handle not in transaction.senders:
                 handle.history.add(Circumstance.AFTER_EARLY_ABORT)
+            is_held = self.is_held_by_suspended(handle)
             is_kept = transaction.committed and self.commits_by_itself(handle)
             for effect in handle.list_effects(*UNCOMMITTED):
-                if self.has_suspended(effect.frame):
+                is_early = not effect.frame.is_active
+                if self.has_suspended(effect.frame) or (is_early and is_held):
                     continue
                 if effect.frame.is_late:  # its task may still flush or commit it
                     effect.leave_undecided(Undecided.OUTLIVED)
