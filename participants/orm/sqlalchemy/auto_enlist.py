@@ -610,8 +610,8 @@ def _on_session_transaction(session: Session, transaction: SessionTransaction) -
         return
     if isinstance(guard := guards.get(session), AutoSessionGuard):
         guard.watch(transaction)
-    elif dialects and get_current() is None:  # a later function's first use may be its commit
-        call_before(session, {"commit": join_session})
+    elif dialects and get_current() is None:  # a later function may first use one of these
+        call_before(session, {"begin": _join_to_begin, "commit": join_session})
     if _may_join(guard) and join_session(session) is None and active_transaction() is not None:
         call_before(transaction, {"commit": _flush_to_join})
 

@@ -128,6 +128,21 @@ async def test_import_announces_only_the_stored_rows(app, in_listener, caplog):
     assert not list_warnings(caplog, "discarded")
 
 
+@on("psycopg", "asyncpg", among=POSTGRES)
+async def test_savepoint_discards_a_record_if_it_is_the_sessions_first_use(app):
+    def work(session):
+        with undone(session.begin_nested()):
+            app.send(1)
+        app.send(2)
+
+    def request():
+        with app.sessions.begin() as session:
+            app.call(partial(work, session))
+
+    await app.outside(request)
+    assert app.records == [2]
+
+
 @on("psycopg2", among=POSTGRES)
 @each_way_to_join
 async def test_each_level_discards_its_own_records(app):
