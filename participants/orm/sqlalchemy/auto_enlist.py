@@ -454,8 +454,11 @@ def _join_earlier_connection(
             handle = ConnectionHandle(shared, connection.connection)
             guard = ConnectionGuard(scope, connection, handle)
     except Exception:
-        if not connection.invalidated:
-            with suppress(DBAPIError):  # must not hide the reason for the failure
+        with scope.lock_handover(), suppress(DBAPIError):  # must not hide the first error
+            owner = guards.get(checkpoint.session) if checkpoint else None
+            # A session that is leaving returns its connection, and keeps the settings itself.
+            is_leaving = scope.has_ended and (owner is None or owner.is_over)
+            if not (is_leaving or connection.invalidated):
                 apply_settings(connection, settings)
         raise
     state.checkpoint = None

@@ -15,9 +15,10 @@ from sqlalchemy import event, exc, insert, text
 from sqlalchemy.orm import Session
 from sqlalchemy.util import await_only, greenlet_spawn
 
-from syncpoint import ConfigurationError, TransactionAborted
+from syncpoint import ConfigurationError, TransactionAborted, TransactionError
 from syncpoint.coordinator.transaction.context import current
 from syncpoint.participants.orm.sqlalchemy import auto_enlist
+from syncpoint.participants.orm.sqlalchemy.scope import get_scope
 from tests.integration.orm.notes_app import Note, count, on
 from tests.support.deadlines import expire
 from tests.support.waiting import until, until_blocking
@@ -235,6 +236,36 @@ async def test_session_waits_while_a_concurrent_helper_enlists_its_connection(
     set_tenant = text("SET LOCAL app.tenant = 'a'")
     assert await serve(app, endpoint, lambda session: session.execute(set_tenant)) == "a"
     assert app.stored == [1, 2] and steps.count("helper") == 1
+
+
+@pytest.mark.parametrize("driver", ["psycopg_async", "asyncpg"])
+async def test_abort_during_a_helpers_handover_leaves_the_connection_idle(make, monkeypatch):
+    app = await make(auto_enlist="strict")
+    hand_over = auto_enlist.hand_over_connection
+    is_handing_over = asyncio.Event()
+    helpers = []
+
+    def wait_for_abort(*args, **options):
+        scope = get_scope(current())
+        is_handing_over.set()
+        await_only(until(lambda: scope.has_ended))
+        monkeypatch.undo()
+        return hand_over(*args, **options)
+
+    def endpoint(session):
+        session.add(Note(id=1))
+        helpers.append(asyncio.create_task(greenlet_spawn(app.add, 2)))
+        await_only(is_handing_over.wait())
+        raise ZeroDivisionError
+
+    monkeypatch.setattr(auto_enlist, "hand_over_connection", wait_for_abort)
+    set_tenant = text("SET LOCAL app.tenant = 'a'")
+    with pytest.raises(ZeroDivisionError):
+        await serve(app, endpoint, lambda session: session.execute(set_tenant))
+    with pytest.raises(TransactionError, match="nothing can enlist"):
+        await helpers[0]
+    async with app.given.connect() as connection:
+        assert await connection.scalar(text("SHOW app.tenant")) == ""
 
 
 @with_psycopg
