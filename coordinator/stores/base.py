@@ -87,7 +87,7 @@ class StoreLimits(msgspec.Struct, frozen=True):
 
     def fits(self, size: int) -> bool:
         """Return whether a transaction of this size fits into a request along with its guards."""
-        return size <= self.operations - _RESERVED_OPERATIONS
+        return size <= self.max_nested
 
     def split_batches(self, txns: Sequence[KVTransaction]) -> Iterator[Sequence[KVTransaction]]:
         """Group transactions into batches that each fit into one guarded outer transaction."""
