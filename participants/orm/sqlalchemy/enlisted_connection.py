@@ -29,10 +29,10 @@ from syncpoint.coordinator.transaction.context import (
 from ...sql_scanner import Effect, Summary, may_write, scan, split_statements
 from ..direct_writes import SavepointRecords, get_runner
 from ..interface import ROLLBACK_FIXTURE_HINT, SQLDatabase, is_branch_over, unwrap_proxy
-from . import nested_sagas, sqlalchemy_compat
+from . import sqlalchemy_compat
 from .local_settings import OwnSettings, SettingsSwitch, find_tenant_settings, may_change_settings
 from .participant_pool import dispose_copies
-from .savepoints import NestedBlock, SessionSavepoint
+from .savepoints import NestedBlock, SessionSavepoint, report_kept_sagas, watch_sagas
 from .scope import (
     AUTOMATIC,
     BeginBlock,
@@ -525,12 +525,12 @@ def listen() -> None:
             event.listen(Engine, "before_cursor_execute", _before_execute, retval=True)
             event.listen(Engine, "after_cursor_execute", _after_execute)
             event.listen(Session, "after_transaction_create", _on_session_transaction)
-            event.listen(Session, "after_rollback", nested_sagas.on_rollback)
+            event.listen(Session, "after_rollback", report_kept_sagas)
 
 
 def _on_session_transaction(session: Session, transaction: SessionTransaction) -> None:
     if transaction.nested:
-        nested_sagas.watch_block(transaction)
+        watch_sagas(transaction)
         guard = guards.get(session) or guards.get(session.bind)
         if guard is not None and not guard.is_over:
             NestedBlock(guard._scope, transaction)

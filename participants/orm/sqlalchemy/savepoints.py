@@ -25,11 +25,13 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.orm import Session, SessionTransaction
 
 from syncpoint.adapter import TransactionAborted, TransactionError
+from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.coordinator.transaction.retries import is_retryable
 
 from ...sql_scanner import Effect, Summary, scan
 from ..direct_writes import get_runner
 from ..interface import SQLDatabase
+from ..savepoint_warnings import SavepointSagas
 from . import sqlalchemy_compat
 from .shared_connection import (
     ConnectionHandle,
@@ -46,6 +48,8 @@ _SAVEPOINT_COMMANDS = frozenset(("savepoint", "release", "rollback"))
 _SETUP_COMMANDS = frozenset(("set", "show", "lock"))
 """These change no rows, and must be able to precede the transaction's snapshot."""
 _LOCKING_CLAUSE = re.compile(r"\b(for|lock)\b", re.IGNORECASE)
+_SAGAS_ATTRIBUTE = "syncpoint_sagas"
+"""Holds a block's `SavepointSagas`. A weak dictionary's value would keep its key alive."""
 
 _surrounding: ContextVar[tuple[object, ...]] = ContextVar("syncpoint.nested_blocks", default=())
 """The keys of the blocks that this task has entered or was started in, outermost first."""
@@ -163,6 +167,18 @@ def watch_open_blocks(scope: Scope, session: Session) -> None:
         transaction = transaction.parent
     for nested in reversed(blocks):
         NestedBlock(scope, nested)
+
+
+def watch_sagas(nested: SessionTransaction) -> None:
+    """Follow the sagas and events of a new block, whose session need not have joined yet."""
+    if (transaction := active_transaction()) is not None:
+        setattr(nested, _SAGAS_ATTRIBUTE, SavepointSagas(transaction))
+
+
+def report_kept_sagas(session: Session) -> None:
+    """Handle `after_rollback`, during which a block is still the session's innermost one."""
+    if sagas := getattr(session.get_nested_transaction(), _SAGAS_ATTRIBUTE, None):
+        sagas.note_rollback()
 
 
 def send_surrounding(scope: Scope, database: SQLDatabase, for_record: bool) -> None:
