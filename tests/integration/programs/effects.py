@@ -153,6 +153,7 @@ class Effect:
     Attributes:
         frame: The place that sent it, or that created it if it is still pending.
         details: The allowed tenants of a row, or the header of a record. None allows any.
+        earlier_tenants: Those of a row whose flush may have preceded a `before_commit` callback.
         is_finished: True once its statement has returned or raised.
         may_commit_alone: True if it may be stored although its transaction has aborted.
         is_owed: True if it preceded the call and an abort has discarded it. No retry may commit.
@@ -166,6 +167,7 @@ class Effect:
     handle: Handle | None = None
     db: str = ""
     details: set | None = None
+    earlier_tenants: set = field(default_factory=set)
     undecided: Undecided | None = None
     is_finished: bool = False
     may_commit_alone: bool = False

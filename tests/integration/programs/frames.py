@@ -142,6 +142,7 @@ class Frame:
         effect.details = list_allowed_tenants(
             self.model.settings, self.transaction, handle, effect.db
         )
+        effect.details |= effect.earlier_tenants
         effect.tenant_circumstances = self.circumstances | (handle.owner or handle).history
         if Circumstance.IN_AFTER_COMMIT in self.circumstances:  # as after a plain commit
             effect.details.add(NO_TENANT)
@@ -314,7 +315,8 @@ class Frame:
         is_autocommit = node.via == ORM and not (self.is_active or self.savepoints)
         setting.binds_owner = not is_autocommit
         setting.binds_others = self.is_active
-        setting.is_restored = setting.is_early or handle.is_session
+        has_own_settings = handle.is_sqlalchemy and bool(self.model.configuration.auto_enlist)
+        setting.is_restored = setting.is_early or handle.is_session or has_own_settings
         for effect in self.model.effects:  # other tasks may be writing
             if effect.kind == "row" and effect.details and effect.frame.task is not None:
                 effect.details.add(setting.tenant)
@@ -517,6 +519,11 @@ class Frame:
     def on_before_commit(self, _, execution):
         @contextmanager
         def enter_body():
+            for handle in self.transaction.handles:
+                for effect in handle.list_effects(State.PENDING):
+                    effect.earlier_tenants |= list_allowed_tenants(
+                        self.model.settings, self.transaction, handle, effect.db
+                    )
             try:
                 yield self.within(Circumstance.IN_CALLBACK, savepoints=(), is_joined=False)
             except Exception:

@@ -59,7 +59,7 @@ def _list_current_tenants(settings, owner):
         return {each.tenant for each in (own[-1], *direct)}
 
     # Any session may have run last, and have left its settings behind.
-    allowed = {each.tenant for each in settings if each.is_early or each.handle.is_session}
+    allowed = {each.tenant for each in settings if each.is_early or each.handle.is_sqlalchemy}
     for setting in reversed(settings):
         allowed.add(setting.tenant)
         if setting.binds_owner if setting.handle is owner else setting.binds_others:
