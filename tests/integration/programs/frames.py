@@ -491,6 +491,8 @@ class Frame:
             else:
                 effect.circumstances.add(Circumstance.IN_SAVEPOINT)
                 effect.drop()
+                if self.is_late:  # the commit may have preceded the rollback
+                    effect.leave_undecided(Undecided.OUTLIVED)
 
     def is_sequential_in(self, savepoint, opener):
         """Return True if this place is in a savepoint's block, and cannot outlast that block."""
