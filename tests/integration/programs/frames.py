@@ -297,6 +297,10 @@ class Frame:
             own[-1].is_rolled_back = True  # `save()` marks the innermost `atomic()` block
         if self.is_active and not (handle.is_own or self.transaction.open_savepoints):
             self.transaction.must_abort = "a statement failed outside any savepoint"
+        if not (self.is_active or own or self.model.configuration.is_mysql(node.db)):
+            for effect in handle.list_effects(State.SENT):
+                if effect.db == node.db:  # PostgreSQL answers a plain COMMIT with a rollback
+                    effect.drop()
 
     def on_read(self, node, _):
         return self.using(self.find_handle(node), runs_sql=True)
