@@ -28,7 +28,7 @@ from .local_settings import (
 )
 from .savepoints import list_binds
 from .scope import guards
-from .sqlalchemy_compat import list_connections, list_session_connections
+from .sqlalchemy_compat import get_ended_block, list_connections, list_session_connections
 from .state import LocalSettings, ORMConnectionState, RootState
 
 
@@ -146,6 +146,8 @@ def find_inherited_settings(session: Session, dialect: Dialect) -> LocalSettings
         saved = checkpoint.settings.saved
     elif root is not None and all(each.dialect is not dialect for each in list_connections(root)):
         saved = RootState.of(root).settings
+    elif (block := get_ended_block(session)) is not None:
+        saved = RootState.of(block).settings
     return (saved or {}).get(dialect, ())
 
 

@@ -511,6 +511,21 @@ async def test_callers_connection_has_its_sessions_tenant_in_a_retry(app):
 
 
 @on_postgres
+async def test_callers_connection_has_the_tenant_of_its_sessions_block_in_a_retry(app):
+    def store(connection):
+        write(connection, 1)
+        connection.commit()
+
+    def request():
+        with app.engine.connect() as connection, Session(connection) as session, session.begin():
+            select_tenant(session, "ash")
+            app.call(failing_once(app, session.connection, partial(store, connection)), attempts=2)
+
+    await app.outside(request)
+    assert read_tenants(app) == ["ash"]
+
+
+@on_postgres
 async def test_session_without_a_tenant_stays_usable_after_an_abort(app):
     def fail(session):
         join_without_statement(session)
