@@ -62,6 +62,7 @@ from .handover import (
     SessionCheckpoint,
     end_optional_transaction,
     hand_over_connection,
+    has_server_transaction,
     is_retry_without_changes,
     resume_session,
 )
@@ -431,7 +432,7 @@ def _join_earlier_connection(
     modes = {key: options[key] for key in MODES if key in options}
     try:
         if checkpoint is not None:
-            if connection.in_transaction():  # or they were saved when that ended
+            if settings or has_server_transaction(connection):  # or they were saved when that ended
                 checkpoint.settings.save(connection, settings)
             scope.release_at_end(checkpoint.resume, connection)
         elif session is not None:

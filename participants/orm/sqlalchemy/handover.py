@@ -82,11 +82,17 @@ def hand_over_connection(
         ConfigurationError: The transaction has done more than read, or has local settings, which
             a connection cannot restore for a retry.
     """
-    if connection.closed or connection.invalidated or not connection.in_transaction():
+    if connection.closed or connection.invalidated or not has_server_transaction(connection):
         return ()
-    if (history := ORMConnectionState.of(connection).history) and history.statements == []:
-        return ()  # only begin() was called, so the isolation level is no obstacle
     return _end_read(connection, database, keeps_settings=keeps_settings, commits=commits)
+
+
+def has_server_transaction(connection: Connection) -> bool:
+    """Return True if the connection is in a transaction, and has done more than call `begin()`."""
+    if not connection.in_transaction():
+        return False
+    history = ORMConnectionState.of(connection).history
+    return history is None or history.statements != []
 
 
 def _end_read(connection: Connection, database: SQLDatabase, **options: bool) -> LocalSettings:

@@ -526,6 +526,23 @@ async def test_callers_connection_has_the_tenant_of_its_sessions_block_in_a_retr
 
 
 @on_postgres
+@pytest.mark.parametrize("ending", ["rollback", "close"])
+async def test_session_on_the_callers_connection_keeps_its_tenant_after_its_end(app, ending):
+    def store(session):
+        FIRST_ATTEMPTS[ending](session)
+        write(session, 1)
+        session.commit()
+
+    def request():
+        with app.engine.connect() as connection, Session(connection) as session:
+            select_tenant(session, "ash")
+            app.call(partial(store, session), attempts=1)
+
+    await app.outside(request)
+    assert read_tenants(app) == ["ash"]
+
+
+@on_postgres
 async def test_session_without_a_tenant_stays_usable_after_an_abort(app):
     def fail(session):
         join_without_statement(session)
