@@ -256,7 +256,7 @@ def _join_held_connection(scope: Scope, database: SQLDatabase, engine: Engine) -
             if held.invalidated and held.in_transaction():  # the session could not commit
                 reason = f"the connection to {database.participant.name} was lost"
                 raise TransactionAborted(reason, retryable=True)
-            if held.invalidated or isinstance(proxy := _get_proxy(held), ConnectionHandle):
+            if held.invalidated or (proxy := _find_own_proxy(held)) is None:
                 continue
             _hold(scope, database, held)
             # If it has done more than read, its own next use reports that.
@@ -385,6 +385,14 @@ def _get_proxy(connection: Connection) -> Any:
     proxy: Any = connection.connection
     while isinstance(proxy, ConnectionHandle) and proxy.shared.is_over:
         proxy = proxy.target
+    return proxy
+
+
+def _find_own_proxy(connection: Connection) -> Any:
+    """Return the pooled connection that a connection holds, or None. It checks out nothing."""
+    proxy: Any = connection.connection
+    while isinstance(proxy, ConnectionHandle):
+        proxy = proxy.own if proxy.shared.is_over else None
     return proxy
 
 

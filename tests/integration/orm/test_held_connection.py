@@ -268,6 +268,22 @@ async def test_abort_during_a_helpers_handover_leaves_the_connection_idle(make, 
         assert await connection.scalar(text("SHOW app.tenant")) == ""
 
 
+@pytest.mark.parametrize("driver", ["psycopg_async"])
+async def test_session_can_use_a_connection_that_an_earlier_call_opened(make):
+    app = await make(auto_enlist="strict")
+
+    def store(connection):
+        with Session(connection) as session, session.begin():
+            session.add(Note(id=1))
+
+    def request():
+        with app.call(app.engine.connect) as connection:
+            app.call(partial(store, connection))
+
+    await app.outside(request)
+    assert app.stored == [1]
+
+
 @with_psycopg
 async def test_lost_held_connection_aborts_as_retryable(make):
     app = await make(auto_enlist="strict")
