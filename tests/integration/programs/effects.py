@@ -84,6 +84,7 @@ class Transaction:
         handles: The sessions and connections that have joined it.
         senders: Those that have run a statement in it.
         writers: The tasks that have written in it.
+        driver_errors: The disagreements that a cancelled statement would explain.
     """
 
     real: object = None
@@ -100,6 +101,8 @@ class Transaction:
     senders: set = field(default_factory=set)
     finished_tasks: set = field(default_factory=set)
     writers: set = field(default_factory=set)
+    has_cancelled_statement: bool = False
+    driver_errors: list = field(default_factory=list)
 
     @property
     def is_stored(self):

@@ -193,6 +193,7 @@ class Frame:
         """Follow an error that may have come before, during or after a flush."""
         handle.is_broken |= bool(flushed)
         is_cancelled = reason is Undecided.CANCELLED
+        self.transaction.has_cancelled_statement |= is_cancelled
         early = [each for each in handle.list_effects(*UNCOMMITTED) if not each.frame.is_active]
         sent = handle.list_effects(State.SENT) if flushed or is_cancelled else []
         for effect in (*flushed, *sent, *early):

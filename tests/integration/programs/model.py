@@ -15,6 +15,7 @@ import threading
 from collections import Counter
 
 from psycopg.transaction import OutOfOrderTransactionNesting
+from sqlalchemy.exc import DBAPIError
 
 from . import errors, syntax
 from .effects import (
@@ -57,6 +58,8 @@ class Model:
             if self._is_puzzling(error, frame):
                 kind = f"puzzling {errors.summarize(error)}"
                 self.disagree(kind, f"statement {node.number} raised {error!r}")
+                if isinstance(error, DBAPIError):
+                    frame.transaction.driver_errors.append(self.disagreements[-1])
             if errors.reports_lost_changes(error):
                 self._forfeit_early_changes()
             self.errors.append(error)
@@ -93,4 +96,8 @@ class Model:
         for transaction in self.transactions:
             if transaction.is_stored and transaction.must_abort:
                 self.disagree(f"committed although {transaction.must_abort}")
+            if transaction.has_cancelled_statement and not transaction.is_stored:
+                # SQLAlchemy closes the shared connection under the other tasks' statements.
+                while transaction.driver_errors:
+                    self.disagreements.remove(transaction.driver_errors.pop())
         return compare(self.effects, stored) + self.disagreements
