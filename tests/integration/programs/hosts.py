@@ -22,6 +22,8 @@ from syncpoint.coordinator.transaction.context import current
 from syncpoint.http import Services, TransactionMiddleware, WSGITransactionMiddleware
 from syncpoint.kafka import Consumer
 
+from .effects import Circumstance
+
 
 class SagaHost:
     """The sagas of programs: one that runs a step, one that is only enqueued, and an inbox."""
@@ -74,12 +76,16 @@ class SagaHost:
         self._function = function
         return self._host()
 
-    async def list_enqueued(self, ids):
+    async def list_enqueued(self, effects):
         found = []
-        for saga_id in ids:
+        for effect in effects:
             with suppress(NoSuchSaga):
-                await self.sagas.handle(saga_id).status()
-                found.append(saga_id)
+                status = await self.sagas.handle(effect.tag).status()
+                # A compensating parent blocks a late start by recording its child as compensated.
+                is_independent = Circumstance.IN_REQUIRES_NEW in effect.circumstances
+                may_be_blocked = is_independent and status.name == "COMPENSATED"
+                if effect.expect() is not False or not may_be_blocked:
+                    found.append(effect.tag)
         return found
 
     async def close_inbox(self, handle):

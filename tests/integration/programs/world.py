@@ -164,7 +164,7 @@ class World:
 
         if syntax.Notify in kinds:
             tags += await self._sagas.close_inbox(inbox)
-        tags += await self._sagas.list_enqueued(e.tag for e in model.effects if e.kind == "saga")
+        tags += await self._sagas.list_enqueued(e for e in model.effects if e.kind == "saga")
         stored, leaks = await self._collect()
         stored += [(tag, "", "") for tag in tags]
         gc.collect(0)
