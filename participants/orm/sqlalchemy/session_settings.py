@@ -117,6 +117,7 @@ class SessionSettings:
         for connection in list_session_connections(self._session):
             guard: Any = guards.get(connection)
             if guard is None or connection.dialect not in applied:
+                final.pop(connection.dialect, None)  # they are saved when its own transaction ends
                 continue
             names = list_own_names(self.saved[connection.dialect])
             names |= guard.settings.names if guard.settings else set()

@@ -543,6 +543,22 @@ async def test_session_on_the_callers_connection_keeps_its_tenant_after_its_end(
 
 
 @on_postgres
+async def test_tenant_outlasts_a_call_in_which_only_requires_new_used_the_connection(app):
+    def endpoint(session, connection):
+        join_without_statement(session)
+        session.expunge_all()
+        app.call(partial(count, connection), propagation="requires_new")
+
+    def request(session):
+        app.call(partial(endpoint, session, session.connection()))
+        write(session, 1)
+        session.commit()
+
+    await serve(app, request, "ash")
+    assert read_tenants(app) == ["ash"]
+
+
+@on_postgres
 async def test_session_without_a_tenant_stays_usable_after_an_abort(app):
     def fail(session):
         join_without_statement(session)
