@@ -76,8 +76,10 @@ class AutoSessionGuard(SessionGuard):
         self._is_abandoned = False
         self._has_discarded = False
         if (root := session.get_transaction()) is not None:
-            self.watch(root)
             if reject := RootState.of(root).reject_commit:
+                vars(root).pop("commit", None)  # or it would also reject the commit in `end`
+            self.watch(root)
+            if reject:
                 self.override(root, commit=reject)
 
     def _leave(self, is_committed: bool) -> None:
@@ -296,7 +298,8 @@ class AutoSessionGuard(SessionGuard):
                 if connection not in guards and has_recorded_write(connection):
                     self._join(connection)  # raises, or the session's end would commit that write
             self._is_abandoned = True
-            self._has_discarded = self.has_unflushed_changes
+            had_discarded = RootState.of(self._root).reject_commit is not None
+            self._has_discarded = had_discarded or self.has_unflushed_changes
             discard_changes(session)  # the connections' guards abort if there are flushed ones
         elif not self._has_committed or self._has_writes or self.has_unflushed_changes:
             self._is_preparing = True

@@ -210,6 +210,19 @@ async def test_late_commit_of_changes_that_requires_new_discarded_raises(make, i
         await app.outside(request)
 
 
+async def test_session_with_discarded_changes_can_read_in_further_calls(make):
+    app = await make(auto_enlist="strict")
+
+    def request():
+        with app.sessions() as session:
+            app.call(partial(session.add, Note(id=1)))
+            assert [app.call(partial(count, session)) for _ in range(2)] == [0, 0]
+            with pytest.raises(TransactionError, match="changes were discarded"):
+                session.commit()
+
+    await app.outside(request)
+
+
 async def test_session_continues_after_a_call_has_used_only_its_connection(make):
     app = await make(auto_enlist="strict")
 
