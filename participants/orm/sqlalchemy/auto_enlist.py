@@ -65,6 +65,7 @@ from .handover import (
     has_server_transaction,
     is_retry_without_changes,
     resume_session,
+    undo_begin,
 )
 from .held_connection import allows_sharing, find_conflicting_settings
 from .local_settings import apply_settings
@@ -655,17 +656,21 @@ def _on_session_begin(
     session: Session, transaction: SessionTransaction, connection: Connection
 ) -> None:
     if EngineState.of(connection.dialect).participants:
-        if (joined := join_connection(connection)) is not None:
-            joined.session = session
-        else:
-            ORMConnectionState.of(connection).session = ref(session)
-        if session.join_transaction_mode == "create_savepoint":
-            _request_savepoint(session, connection, joined)
-        if find_reader(connection.dialect) is not None:
-            expire_unmodified(session)  # a query would keep the values that were loaded earlier
-        call_before(session, {"get": forget_other_states})
-        if join_session(session, connection.dialect) is None:
-            call_before(session, _SESSION_JOINS)
+        try:
+            if (joined := join_connection(connection)) is not None:
+                joined.session = session
+            else:
+                ORMConnectionState.of(connection).session = ref(session)
+            if session.join_transaction_mode == "create_savepoint":
+                _request_savepoint(session, connection, joined)
+            if find_reader(connection.dialect) is not None:
+                expire_unmodified(session)  # a query would keep the values that were loaded earlier
+            call_before(session, {"get": forget_other_states})
+            if join_session(session, connection.dialect) is None:
+                call_before(session, _SESSION_JOINS)
+        except Exception:
+            undo_begin(transaction, connection)
+            raise
     guard = guards.get(session)
     if connection not in guards and isinstance(guard, SessionGuard):
         guard.reject_outside_writes(connection)

@@ -25,6 +25,7 @@ from syncpoint.adapter import ConfigurationError, Outcome, Transaction, Transact
 from syncpoint.coordinator.transaction.context import (
     active_transaction,
     suspend_transaction,
+    suspended_transaction,
 )
 
 from ...sql_scanner import Effect, scan
@@ -37,7 +38,7 @@ from .local_settings import (
 )
 from .scope import guards
 from .session_settings import SessionSettings
-from .shared_connection import MODES
+from .shared_connection import MODES, end_locally
 from .state import (
     ConnectionOptions,
     LocalSettings,
@@ -115,13 +116,14 @@ class SessionCheckpoint:
 
     Attributes:
         changes: The number of objects with unflushed changes from before the transaction.
+        has_left: True once the session has left the transaction.
 
     Raises:
         ConfigurationError: An abort has discarded changes or settings that preceded the previous
             `enlist`. This transaction aborts too.
     """
 
-    _has_left = False
+    has_left = False
     _has_lost_writes = False
 
     def __init__(
@@ -185,6 +187,10 @@ class SessionCheckpoint:
         self._resume_block = sqlalchemy_compat.suspend_ended_block(self.session)
         if (self.settings.saved or self.options) and not self.session.in_transaction():
             self._pass_on(self.options, is_optional=False)  # from the ended block
+        if isinstance(bind := self.session.bind, Connection):
+            state = ORMConnectionState.of(bind)
+            if state.checkpoint is not None and state.checkpoint.has_left:
+                state.checkpoint = self  # the connection's transaction has outlasted that call
         self._save_objects()
 
     def enter(self) -> None:
@@ -214,7 +220,7 @@ class SessionCheckpoint:
     def save_unjoined(self, connection: Connection, *, commits: bool) -> None:
         """Save the state of a connection that has not joined, before its transaction ends."""
         participant = ORMConnectionState.of(connection).participant
-        if self._has_left or participant is None or connection in guards:
+        if self.has_left or participant is None or connection in guards:
             return
         self._has_lost_writes |= not commits and has_recorded_write(connection)
         if connection.dialect.name != "postgresql":  # settings do not end with a transaction
@@ -226,11 +232,14 @@ class SessionCheckpoint:
             settings = hand_over_connection(
                 connection, database, keeps_settings=True, commits=commits
             )
-            if settings:
+            is_first_read = not are_lost and connection.dialect not in self.settings.read
+            if settings or (statements and is_first_read):  # inherited ones may have been reset
                 self.settings.save(connection, settings, is_used=False)
         except (ConfigurationError, DBAPIError):  # it has done more than read, or is lost
             are_lost = True
         if are_lost:
+            history = ORMConnectionState.of(connection).history
+            self.settings.are_lost |= bool(history and history.problem)
             self.settings.note_unreadable(connection.dialect, statements)
 
     def leave(self, is_committed: bool, *, keeps_settings: bool = False) -> None:
@@ -239,19 +248,20 @@ class SessionCheckpoint:
         The settings outlast a commit with `keeps_settings`, for the rest of a `begin()` block, and
         for the rest of a surrounding transaction, which may yet be retried.
         """
-        self._has_left = True
+        self.has_left = True
         self._resume_block()
         if not is_committed:
             self._restore()
             return
-        if not (self.is_in_block or self.settings.saved):
+        if not (self.is_in_block or self.settings.saved or self.settings.are_lost):
             return
         self.settings.end_with_commit()
+        has_tenant = self.settings.saved or self.settings.are_lost
         if sqlalchemy_compat.get_ended_block(self.session) is not None:
             self._pass_on({}, is_optional=False)
-        elif self.settings.saved and keeps_settings:
+        elif has_tenant and keeps_settings:
             self._pass_on({}, is_optional=True)
-        elif self.settings.saved and (outermost := _find_outermost()) is not None:
+        elif has_tenant and (outermost := _find_outermost()) is not None:
             self._pass_on({}, is_optional=True)
             outermost.after_end(partial(_end_after_commit, self.session))
 
@@ -400,6 +410,20 @@ def resume_session(session: Session, connection: Connection) -> bool:
     return True
 
 
+def undo_begin(transaction: SessionTransaction, connection: Connection) -> None:
+    """Remove a connection from a session after an error in `after_begin`.
+
+    SQLAlchemy would keep it, although neither the session's settings nor those of the remaining
+    listeners have been applied. A connection that is lost or cannot join raises again by itself.
+    """
+    if transaction.nested or connection.invalidated:
+        return
+    is_unjoined_bind = connection is transaction.session.bind and connection not in guards
+    if not (is_unjoined_bind and has_server_transaction(connection)):
+        with suppress(Exception):  # must not hide the first error
+            end_locally(sqlalchemy_compat.forget_connection, transaction, connection)
+
+
 def _reject(transaction: Transaction, message: str) -> NoReturn:
     transaction.doom(TransactionAborted(message))  # catching the error must not commit the rest
     raise ConfigurationError(message)
@@ -416,6 +440,8 @@ def _get_name(transaction: Any) -> str:
 def _find_outermost() -> Any:
     """Return the first of the running transactions that surround the caller, or None."""
     transaction = active_transaction()
+    if transaction is None and (suspended := suspended_transaction()) and not suspended.is_over:
+        transaction = suspended
     while transaction is not None and transaction._outer is not None:
         transaction = transaction._outer
     return transaction
@@ -431,7 +457,8 @@ def end_optional_transaction(session: Session, nested: bool = False) -> None:
     root = session.get_transaction()
     if nested or root is None or not RootState.of(root).is_optional:
         return
-    if not (sqlalchemy_compat.list_connections(root) or session.new or session.dirty):
+    has_changes = session.new or session.dirty or session.deleted
+    if not (has_changes or sqlalchemy_compat.list_connections(root)):
         root.close()
 
 

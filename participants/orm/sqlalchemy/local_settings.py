@@ -37,6 +37,8 @@ from .state import LocalSettings, ORMConnectionState
 if TYPE_CHECKING:
     from .enlisted_connection import ConnectionGuard
 
+RESTORED = " /* restored */"
+"""Ends a statement of `apply_settings` in a history, to distinguish it from the application's."""
 _MARKER = "syncpoint.settings"
 _SET = re.compile(r"(?:^|;)\s*(?:re)?set\s+(?:local\s+|session\s+)?([\w$.\"]+)", re.IGNORECASE)
 _SET_CONFIG = re.compile(r"\bset_config\"?\s*\(\s*'([\w$.]+)'", re.IGNORECASE)
@@ -263,7 +265,7 @@ def apply_settings(connection: Connection, settings: LocalSettings) -> None:
     """Set each setting for the rest of the connection's transaction."""
     for statement, parameters in settings:
         if history := ORMConnectionState.of(connection).history:
-            history.record(statement, [parameters])
+            history.record(statement + RESTORED, [parameters])
         shared = _find_shared(connection)
         with (
             shared.outside_session_savepoint() if shared else nullcontext(),

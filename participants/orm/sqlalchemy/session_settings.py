@@ -18,6 +18,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 
 from ...sql_scanner import scan
 from .local_settings import (
+    RESTORED,
     apply_settings,
     build_settings,
     can_choose_rows,
@@ -28,7 +29,12 @@ from .local_settings import (
 )
 from .savepoints import list_binds
 from .scope import guards
-from .sqlalchemy_compat import get_ended_block, list_connections, list_session_connections
+from .sqlalchemy_compat import (
+    get_ended_block,
+    has_begun,
+    list_connections,
+    list_session_connections,
+)
 from .state import LocalSettings, ORMConnectionState, RootState
 
 
@@ -37,6 +43,7 @@ class SessionSettings:
 
     Attributes:
         saved: The settings on each engine that has any.
+        read: The engines whose settings have been read. Inherited ones may be outdated.
         are_used: True once they have been applied in a global transaction.
         are_lost: True if some could not be read, so that the session must not continue.
     """
@@ -50,6 +57,7 @@ class SessionSettings:
         self._session = session
         self.saved: dict[Dialect, LocalSettings] = {}
         self._unapplied: set[Dialect] = set()
+        self.read: set[Dialect] = set()
         if inherited is not None and inherited.settings:
             self.saved |= inherited.settings
             self._unapplied.update(self.saved)
@@ -66,6 +74,7 @@ class SessionSettings:
     ) -> None:
         """Remember the result of `hand_over_connection`. `is_used` is False if it does not join."""
         self._unapplied.discard(connection.dialect)
+        self.read.add(connection.dialect)
         if not settings:
             self.saved.pop(connection.dialect, None)
             return
@@ -80,7 +89,9 @@ class SessionSettings:
 
     def note_unreadable(self, dialect: Dialect, statements: Iterable[str]) -> None:
         """Record that a transaction with these statements ends before its settings were read."""
-        for statement in () if dialect in self.saved else statements:
+        for statement in () if dialect in self.read else statements:
+            if statement.endswith(RESTORED) and dialect in self.saved:
+                continue
             summary = scan(statement, dialect.name)
             if may_change_settings(summary) and "transaction" not in statement.lower().split():
                 self.are_lost = True
@@ -112,13 +123,12 @@ class SessionSettings:
         if not self.has_tenant:
             return
         applied = self.saved.keys() - self._unapplied
-        final: dict[Dialect, LocalSettings] = dict.fromkeys(applied, ())
+        final: dict[Dialect, LocalSettings] = {}
         self._final = final
         for connection in list_session_connections(self._session):
             guard: Any = guards.get(connection)
             if guard is None or connection.dialect not in applied:
-                final.pop(connection.dialect, None)  # they are saved when its own transaction ends
-                continue
+                continue  # they are saved when its own transaction ends
             names = list_own_names(self.saved[connection.dialect])
             names |= guard.settings.names if guard.settings else set()
             with suppress(DBAPIError):  # the commit reports a failed transaction
@@ -155,5 +165,18 @@ def find_inherited_settings(session: Session, dialect: Dialect) -> LocalSettings
 def apply_inherited(transaction: SessionTransaction, connection: Connection) -> None:
     """Apply the settings of a session's transaction, unless the connection's guard has them."""
     has_own = getattr(guards.get(connection), "settings", None) is not None
-    if not has_own and (settings := RootState.of(transaction).settings):
-        apply_settings(connection, settings.get(connection.dialect, ()))
+    if has_own or not (saved := RootState.of(transaction).settings):
+        return
+    newer = set() if has_begun(transaction, connection) else _list_changed_names(connection)
+    settings = saved.get(connection.dialect, ())
+    apply_settings(connection, [each for each in settings if each[1][0] not in newer])
+
+
+def _list_changed_names(connection: Connection) -> set[str]:
+    """Return the tenant settings that the connection's open transaction has changed."""
+    history = ORMConnectionState.of(connection).history
+    names: set[str] = set()
+    for statement, bound_names in (history and history.statements) or ():
+        if not statement.endswith(RESTORED):
+            names.update(bound_names or find_tenant_settings(statement, None))
+    return names

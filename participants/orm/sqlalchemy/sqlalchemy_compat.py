@@ -98,6 +98,23 @@ def begin_again(session: Session, connection: Connection) -> None:
     entries[connection] = entries[connection.engine] = entry
 
 
+def has_begun(root: SessionTransaction, connection: Connection) -> bool:
+    """Return True if the connection's outermost transaction belongs to the session."""
+    return root._connections[connection][2] and not connection.in_nested_transaction()
+
+
+def forget_connection(root: SessionTransaction, connection: Connection) -> None:
+    """Undo a session's begin on a connection, so that its next use fires `after_begin` again."""
+    _, transaction, commits, closes = root._connections.pop(connection)
+    del root._connections[connection.engine]
+    try:
+        if commits:
+            transaction.close()
+    finally:
+        if closes:
+            connection.close()
+
+
 def send_savepoint(nested: SessionTransaction, bind: Engine | Connection) -> None:
     """Send the SAVEPOINT that `begin_nested()` has delayed.
 

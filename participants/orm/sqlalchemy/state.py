@@ -80,7 +80,7 @@ class ORMConnectionState(EnlistableState[Connection]):
         history: The statements of its open transaction, if that began while a participant was
             open. Its commit or rollback clears this.
         checkpoint: The `SessionCheckpoint` of the session that has read on it. Set when that
-            session joins or resumes, and cleared when the connection joins.
+            session joins or resumes, and cleared when the connection joins or begins without it.
         session: The session that last began on it outside a global transaction.
         participant: The participant that it would join. Set when that session joins.
         wants_savepoint: True if a session with "create_savepoint" opened it outside a transaction.

@@ -72,7 +72,10 @@ def listen() -> None:
 def _on_begin(connection: Connection) -> None:
     dialect = connection.dialect
     if EngineState.of(dialect).participants or is_watched(dialect):
-        ORMConnectionState.of(connection).history = StatementHistory()
+        state = ORMConnectionState.of(connection)
+        state.history = StatementHistory()
+        if state.checkpoint is not None and state.checkpoint.has_left:
+            state.checkpoint = None  # it could not restore this transaction's settings
 
 
 def _on_commit(connection: Connection) -> None:
