@@ -50,9 +50,9 @@ from .state import (
 )
 
 _LOST_SETTINGS = (
-    "the session's settings could not be read before the abort, so a retry would run without them: "
-    "repeat the request, call rollback() to continue without them, or run SET inside the "
-    "transactional function"
+    "the session's settings could not be read before the call ended, so later statements or "
+    "a retry would run without them: repeat the request, call rollback() to continue without "
+    "them, or run SET inside the transactional function"
 )
 
 
