@@ -64,6 +64,7 @@ from .handover import (
     hand_over_connection,
     has_server_transaction,
     is_retry_without_changes,
+    reject_lost_settings,
     resume_session,
     undo_begin,
 )
@@ -435,6 +436,8 @@ def _join_earlier_connection(
     state = ORMConnectionState.of(connection)
     checkpoint: SessionCheckpoint | None = state.checkpoint
     session = state.session() if state.session else None
+    if session is not None and session.bind is connection:
+        reject_lost_settings(scope.transaction, session)
     with scope.lock_handover():
         settings = hand_over_connection(connection, database, keeps_settings=bool(checkpoint))
     options = connection.get_execution_options()

@@ -122,6 +122,8 @@ class AutoSessionGuard(SessionGuard):
             self._join(connection)
         if root.is_active:
             self.checkpoint.settings.connect()
+            if self.checkpoint.is_in_block:
+                self.checkpoint.settings.read_final()
             sqlalchemy_compat.prepare_transaction(root)
         elif self._is_committing:
             self._flush_late()

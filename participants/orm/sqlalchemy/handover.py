@@ -385,6 +385,13 @@ def is_retry_without_changes(session: Session) -> bool:
     return RootState.of(root).retried_name == _get_name(transaction)
 
 
+def reject_lost_settings(transaction: Transaction, session: Session) -> None:
+    """Raise and abort if an earlier call has ended settings that could not be read."""
+    root = session.get_transaction() or sqlalchemy_compat.get_ended_block(session)
+    if root is not None and RootState.of(root).has_lost_settings:
+        _reject(transaction, _LOST_SETTINGS)
+
+
 def has_recorded_write(connection: Connection) -> bool:
     """Return True if a statement of the connection's open transaction has evidently written."""
     dialect = connection.dialect.name

@@ -123,7 +123,7 @@ class SessionSettings:
         if not self.has_tenant:
             return
         applied = self.saved.keys() - self._unapplied
-        final: dict[Dialect, LocalSettings] = {}
+        final = dict(self._final)
         self._final = final
         for connection in list_session_connections(self._session):
             guard: Any = guards.get(connection)

@@ -248,3 +248,27 @@ async def test_tenant_is_kept_in_a_retry_around_not_supported(app):
 
     await serve(app, request, "ash")
     assert read_tenants(app) == ["ash", "ash"]
+
+
+async def test_block_continues_with_the_tenant_that_a_call_has_committed(app):
+    def request():
+        with app.sessions() as session, session.begin():
+            select_tenant(session, "ash")
+            app.call(lambda: (select_tenant(session, "birch"), session.commit()))
+            app.call(partial(write, session, 1))
+
+    await app.outside(request)
+    assert read_tenants(app) == ["birch"]
+
+
+async def test_callers_connection_is_rejected_in_a_retry_if_its_sessions_tenant_is_lost(app):
+    def request():
+        with app.engine.connect() as connection, Session(connection) as session:
+            select_tenant(session, "ash")
+            session.execute(LOCK)
+            endpoint = failing_once(app, partial(only_join, session), partial(store, connection))
+            with raises_lost_settings():
+                app.call(endpoint, attempts=2)
+
+    await app.outside(request)
+    assert read_tenants(app) == []
