@@ -414,6 +414,8 @@ class Frame:
                     effect.leave_undecided(Undecided.UNCOMMITTED_LISTENER)
             elif keeps_writes and not self.is_late:
                 effect.state = State.KEPT
+            elif keeps_writes and effect.frame.transaction is handle.enlisted_in:
+                effect.leave_undecided(Undecided.OUTLIVED)  # the commit may be in progress
         self.discard(handle)
 
     @contextmanager
