@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session
 
 from syncpoint import ConfigurationError, TransactionError
 from tests.integration.orm.notes_app import Note, count
-from tests.integration.orm.test_tenant_settings import (
+from tests.integration.orm.tenant_requests import (
     failing_once,
     join_without_statement,
     on_postgres,

@@ -17,9 +17,16 @@ from sqlalchemy.util import await_only
 from syncpoint import ConfigurationError, TransactionAborted, TransactionError
 from syncpoint.participants.orm.sqlalchemy.local_settings import SettingsSwitch
 from tests.integration.orm.notes_app import Note, count, on, run_concurrently
+from tests.integration.orm.tenant_requests import (
+    failing_once,
+    join_without_statement,
+    on_postgres,
+    read_tenants,
+    select_tenant,
+    serve,
+    write,
+)
 
-POSTGRES_DRIVERS = ["psycopg", "psycopg2", "psycopg_async", "asyncpg"]
-on_postgres = on("psycopg", "asyncpg", among=POSTGRES_DRIVERS)
 with_psycopg = on("psycopg", "psycopg_async", among=["psycopg", "psycopg_async"])
 SWITCH_TENANT = """
 CREATE OR REPLACE FUNCTION switch_tenant(name text) RETURNS text LANGUAGE sql
@@ -37,53 +44,8 @@ async def app(make):
     return app
 
 
-def read_tenants(app):
-    return [tenant or "" for (tenant,) in app.query("SELECT body FROM note ORDER BY id")]
-
-
-def select_tenant(session, tenant):
-    session.execute(text("SELECT set_config('app.tenant', :tenant, true)"), {"tenant": tenant})
-
-
-def write(session, key):
-    session.execute(text("INSERT INTO note (id) VALUES (:key)"), {"key": key})
-
-
 def resolve(app, result):
     return await_only(result) if app.is_async else result
-
-
-async def serve(app, request, *tenants, **options):
-    """Run a request with a session for each tenant, which it has selected before any call."""
-
-    def run():
-        sessions = [Session(app.engine, **options) for _ in tenants]
-        try:
-            for session, tenant in zip(sessions, tenants, strict=True):
-                select_tenant(session, tenant)
-            request(*sessions)
-        finally:
-            for session in sessions:
-                session.close()
-
-    await app.outside(run)
-
-
-def failing_once(app, before_failure, afterwards):
-    """Return a function whose first attempt aborts retryably."""
-    failures = [TransactionAborted("try again", retryable=True)]
-
-    def endpoint():
-        if failures:
-            before_failure()
-            raise failures.pop()
-        afterwards()
-
-    return endpoint
-
-
-def join_without_statement(session):
-    session.add(Note(id=9))
 
 
 FIRST_ATTEMPTS = {
