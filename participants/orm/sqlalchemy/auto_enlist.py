@@ -93,7 +93,7 @@ from .shared_connection import (
 )
 from .snapshots import find_reader, forget_other_states, lend_snapshot, require_snapshot
 from .sqlalchemy_compat import call_before, list_session_connections
-from .state import EngineState, ORMConnectionState, SessionState
+from .state import EngineState, LocalSettings, ORMConnectionState, SessionState
 
 _SETTERS = dict(zip(("set_isolation_level", "set_readonly", "set_deferrable"), MODES, strict=True))
 
@@ -370,12 +370,18 @@ def join_connection(connection: Connection, lock: Any = None) -> ConnectionGuard
     transaction, participant = found
     database: SQLDatabase = participant._sql_database()
     scope = _require_api(transaction, participant, connection.dialect)
+    session = state.session and state.session()
+    if session is not None and session.bind is connection:
+        reject_lost_settings(transaction, session)
     proxy = _get_proxy(connection)
     if isinstance(proxy, ConnectionHandle) and connection not in guards:
         if proxy.shared.transaction is not transaction:
             raise other_transaction_error(connection)
         _begin_lent(scope, proxy.shared, lock)
-        return _set_enlist_mode(ConnectionGuard(scope, connection, proxy), database)
+        guard = ConnectionGuard(scope, connection, proxy)
+        if session is not None:  # it has reconnected
+            guard.inherit_settings(_take_session_settings(guard, session))
+        return _set_enlist_mode(guard, database)
     with scope.lock(database, "checkout"):
         if connection in guards:  # a checkout in another task or thread has enlisted it
             return _resume_held_connection(connection)
@@ -436,8 +442,6 @@ def _join_earlier_connection(
     state = ORMConnectionState.of(connection)
     checkpoint: SessionCheckpoint | None = state.checkpoint
     session = state.session() if state.session else None
-    if session is not None and session.bind is connection:
-        reject_lost_settings(scope.transaction, session)
     with scope.lock_handover():
         settings = hand_over_connection(connection, database, keeps_settings=bool(checkpoint))
     options = connection.get_execution_options()
@@ -476,9 +480,8 @@ def _join_earlier_connection(
         raise
     state.checkpoint = None
     guard.session = None if checkpoint is None else checkpoint.session
-    if not settings and session is not None and session.bind is connection:  # as in a retry
-        settings = find_inherited_settings(session, connection.dialect)
-        guard.session = session if settings else guard.session
+    if not settings and session is not None:
+        settings = _take_session_settings(guard, session)
     guard.inherit_settings(settings or state.path_and_role)
     if not held_for:
         guard.activate_settings()
@@ -489,6 +492,15 @@ def _join_earlier_connection(
     if checkpoint is not None and state.wants_savepoint:
         guard.use_savepoint()
     return guard
+
+
+def _take_session_settings(guard: ConnectionGuard, session: Session) -> LocalSettings:
+    """In a retry, return the settings of a session that is bound to the guard's connection."""
+    if session.bind is not guard.connection:
+        return ()
+    if settings := find_inherited_settings(session, guard.connection.dialect):
+        guard.session = session
+    return settings
 
 
 # Sessions.

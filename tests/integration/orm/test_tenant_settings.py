@@ -521,6 +521,25 @@ async def test_tenant_outlasts_a_call_in_which_only_requires_new_used_the_connec
 
 
 @on_postgres
+async def test_callers_connection_has_its_sessions_tenant_after_reconnecting(app):
+    def lose_connection(session):
+        session.execute(text("SELECT pg_terminate_backend(pg_backend_pid())"))
+
+    def store(connection):
+        write(connection, 1)
+        connection.commit()
+
+    def request():
+        with app.engine.connect() as connection, Session(connection) as session:
+            select_tenant(session, "ash")
+            attempts = [partial(store, connection), partial(lose_connection, session)]
+            app.call(lambda: attempts.pop()(), attempts=2)
+
+    await app.outside(request)
+    assert read_tenants(app) == ["ash"]
+
+
+@on_postgres
 async def test_session_without_a_tenant_stays_usable_after_an_abort(app):
     def fail(session):
         join_without_statement(session)
