@@ -23,6 +23,7 @@ class Undecided(StrEnum):
     OUTLIVED = "a task outlived the transactional function"
     OTHER_TASK = "a savepoint was rolled back while another task used its connection"
     BOUND_CONNECTION = "a session's savepoint surrounded a write on the Connection that it uses"
+    INNER_SAVEPOINT = "connection() wrote in the savepoints of two sessions"
     FAILED_SESSION = "an unplanned error interrupted a session with uncommitted changes"
     LATE_CHANGE = "a before_commit callback changed a strict session, and did not call commit()"
     UNCOMMITTED_LISTENER = "a session with an after_commit listener never called commit()"

@@ -495,6 +495,8 @@ class Frame:
                 effect.leave_undecided(Undecided.OTHER_TASK)
             elif is_cancelled:
                 effect.leave_undecided(Undecided.CANCELLED)
+            elif may_precede(effect, savepoint):
+                effect.leave_undecided(Undecided.INNER_SAVEPOINT)
             else:
                 effect.circumstances.add(Circumstance.IN_SAVEPOINT)
                 effect.drop()
@@ -629,6 +631,16 @@ class Frame:
 
 def is_on_server(effect):
     return effect.is_finished and effect.state is not State.PENDING
+
+
+def may_precede(effect, savepoint):
+    """Return True for a write of `connection()` that a session's delayed savepoint can miss."""
+    if effect.kind != "row" or effect.handle.via != syntax.CONNECTION:
+        return False
+    savepoints = effect.frame.savepoints
+    inner = savepoints[savepoints.index(savepoint) + 1 :]
+    owner = savepoint.handle
+    return owner.is_session and any(is_other_session(each.handle, owner) for each in inner)
 
 
 def is_other_session(writer, owner):
