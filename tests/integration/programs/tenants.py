@@ -60,6 +60,8 @@ def _list_current_tenants(settings, owner):
 
     # Any session may have run last, and have left its settings behind.
     allowed = {each.tenant for each in settings if each.is_early or each.handle.is_sqlalchemy}
+    if own and not any(each.binds_owner for each in own):
+        allowed.add(NO_TENANT)  # the value that its own rollback has restored
     for setting in reversed(settings):
         allowed.add(setting.tenant)
         if setting.binds_owner if setting.handle is owner else setting.binds_others:
