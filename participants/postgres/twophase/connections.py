@@ -477,13 +477,15 @@ class DriverConnection:
         if session.closed:
             hint = _KEEP_CONNECTION if session.driver.is_async and not session.defers_guard else ""
             raise BranchRejected(_LOST.format(self._name) + hint, retryable=True)
-        if session.driver.is_busy:
+        if session.driver.is_busy or session.is_running_own_statement:
             raise BranchRejected(_STILL_RUNNING.format(self._name))
         if session.driver.state is ConnectionState.IDLE:
             raise self._reject_early_end()
         return session
 
     def explain(self, rejection: BranchRejected) -> BranchRejected:
+        if "another operation is in progress" in str(rejection):  # asyncpg has no state for that
+            return BranchRejected(_STILL_RUNNING.format(self._name))
         if self._session.is_aborted:
             return BranchRejected(_SWALLOWED.format(self._name), rejection.log_reason)
         return self._reject_early_end() if rejection.log_reason == RAW_COMMIT else rejection

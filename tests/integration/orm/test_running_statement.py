@@ -17,14 +17,20 @@ from tests.integration.orm.notes_app import App
 from tests.support.waiting import until
 
 
-async def test_running_statement_aborts_without_a_retry(database, second_database):
+@pytest.mark.parametrize("is_raw", [False, True])
+async def test_running_statement_aborts_without_a_retry(database, second_database, is_raw):
     """A step would otherwise be retried without a limit, as after a lost connection."""
     app = App(database, "asyncpg", second_database, auto_enlist="strict")
     tasks = []
 
     async def wait_for_lock():
         async with app.given.connect() as connection:
-            await connection.execute(text("SELECT pg_advisory_xact_lock(7)"))
+            if is_raw:  # like the INSERT of an outbox, it bypasses SQLAlchemy's lock
+                await connection.execute(text("SELECT 1"))
+                driver = (await connection.get_raw_connection()).driver_connection
+                await driver.execute("SELECT pg_advisory_xact_lock(7)")
+            else:
+                await connection.execute(text("SELECT pg_advisory_xact_lock(7)"))
 
     @app.coordinator.transactional
     async def start_and_return():
