@@ -18,6 +18,11 @@ until another slot is released.
 
 An application's own pool is not covered by the slots: its connections may be held by transactions
 that wait here. While a slot holder waits for such a pool, it *lends* its slot to one of those.
+
+A free slot goes to the waiting *workload* that holds the fewest; see `runtime.workloads`. That does
+not help while the holders hang, and a workload that runs one transaction at a time would lose its
+slot to a backlog after each. So while several workloads are active, the last slots are a *reserve*
+for those that hold none.
 """
 
 from __future__ import annotations
@@ -26,12 +31,15 @@ import asyncio
 import math
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
+from operator import attrgetter
 from typing import Generic, Protocol, TypeVar, runtime_checkable
 
 from ..runtime.scheduling import bind_clock, get_deadline_timer
+from ..runtime.workloads import background_workload, count_reserve
 
 MIN_IDLE_SECONDS = 0.005
 MAX_IDLE_SECONDS = 0.5
@@ -44,6 +52,9 @@ WINDOW_STATEMENTS = 1000
 HEADROOM = 2
 BUSY_CPU_FRACTION = 0.75
 """A process that uses more than this fraction of a window as CPU time is CPU-bound."""
+
+RESERVE_SECONDS = 60.0
+"""How long the reserve is kept after the last sign of a second workload."""
 
 _MEAN_WINDOW = 64
 _MAX_LISTED_HOLDERS = 5
@@ -60,7 +71,7 @@ class LimitExplainer(Protocol):
 
 
 class ConcurrencyLimiter:
-    """FIFO limit on the number of transactions that use the databases concurrently.
+    """Limit on the transactions that use the databases concurrently, FIFO within each workload.
 
     Bound to the event loop on which it was created.
 
@@ -92,7 +103,9 @@ class ConcurrencyLimiter:
         self._lent = 0
         self._borrowers: set[ConcurrencySlot] = set()
         self._lock = threading.Lock()  # `busy` and `idle` are called from any thread
-        self._queue: WaitQueue[ConcurrencySlot] = WaitQueue(undo=ConcurrencySlot.release)
+        self._queue = _SlotQueue()
+        self._last_background: str | None = None
+        self._reserve_until = -math.inf
         self._timer: asyncio.TimerHandle | None = None
         self._mean_latency = 0.0
         self._min_latency = 0.0
@@ -121,6 +134,8 @@ class ConcurrencyLimiter:
     def _set_target(self, target: int) -> None:
         self._target = target
         self._limit = max(1, min(max(self._min_limit, target), self._max_slots))
+        self._unreserved_limit = self._limit - count_reserve(self._limit)
+        self._unreserved_slots = self._max_slots - count_reserve(self._max_slots)
 
     @property
     def idle_timeout(self) -> float:
@@ -148,18 +163,27 @@ class ConcurrencyLimiter:
         now = self.clock()
         return [(slot.name, now - slot.acquired_at) for slot in self._holders]
 
-    def try_acquire(self, name: str) -> ConcurrencySlot | None:
-        """Return a slot if one is free after serving all waiters, or else None. Never waits."""
+    def try_acquire(self, name: str, function: str = "") -> ConcurrencySlot | None:
+        """Return a slot if one is free after serving all waiters, or else None. Never waits.
+
+        `function` is the workload, unless the caller is part of a background workload.
+        """
+        background = background_workload.get()
+        if background != self._last_background:
+            if self._last_background is not None:
+                self._keep_reserve()
+            self._last_background = background
+        workload = background or function
         if self._queue.waiters:
             self._admit_waiters()
-        if not self._has_capacity:
+        if not (self._has_unreserved_capacity or self._may_use_reserve(workload)):
             return None
-        slot = ConcurrencySlot(self, name)
+        slot = ConcurrencySlot(self, name, workload)
         self._grant(slot)
         return slot
 
     async def acquire(
-        self, name: str, until: float, *, has_connection: bool = False
+        self, name: str, until: float, function: str = "", *, has_connection: bool = False
     ) -> ConcurrencySlot:
         """Wait for a slot. Does not yield to the event loop if one is free.
 
@@ -170,10 +194,12 @@ class ConcurrencyLimiter:
             TimeoutError: At `until`, in loop time, naming the holders. No slot is held, so retrying
                 is safe.
         """
-        slot = self.try_acquire(name)
+        slot = self.try_acquire(name, function)
         if slot is not None:
             return slot
-        slot = ConcurrencySlot(self, name)
+        slot = ConcurrencySlot(self, name, background_workload.get() or function)
+        if slot.workload not in self._iter_held():
+            self._keep_reserve()
         started = slot.since = self.clock()
         if self._timer is None:
             self._timer = self._call_at(started, self._suspend_idle_slots)
@@ -189,6 +215,27 @@ class ConcurrencyLimiter:
     def _has_capacity(self) -> bool:
         return self._active < self._limit and len(self._holders) < self._max_slots
 
+    @property
+    def _has_unreserved_capacity(self) -> bool:
+        return self._active < self._unreserved_limit and len(self._holders) < self._unreserved_slots
+
+    def _may_use_reserve(self, workload: str) -> bool:
+        """Return whether a workload may take one of the last slots, which renews the reserve."""
+        if not self._has_capacity:
+            return False
+        if self.clock() < self._reserve_until:
+            if workload in self._iter_held():
+                return False
+            self._keep_reserve()
+        return True
+
+    def _keep_reserve(self) -> None:
+        self._reserve_until = self.clock() + RESERVE_SECONDS
+
+    def _iter_held(self) -> Iterator[str]:
+        """Return the workload of each held slot."""
+        return map(attrgetter("workload"), self._holders)
+
     def _grant(self, slot: ConcurrencySlot) -> None:
         slot.acquired_at = slot.since = self.clock()
         self._holders[slot] = None
@@ -197,10 +244,13 @@ class ConcurrencyLimiter:
 
     def _admit_waiters(self) -> None:
         while self._queue.waiters and self._has_capacity:
-            slot = self._queue.wake_next()
+            workload = self._queue.choose_workload(self._iter_held())
+            if not (self._has_unreserved_capacity or self._may_use_reserve(workload)):
+                break
+            slot = self._queue.wake_workload(workload)
             if slot is not None:
                 self._grant(slot)
-        while self._borrowers and self._can_lend:
+        while self._borrowers and self._lent and self._can_lend:
             slot = self._queue.wake_first(self._borrowers.__contains__)
             if slot is None:
                 break
@@ -294,10 +344,11 @@ class ConcurrencySlot:
     may come from any thread. Everything else runs on the limiter's event loop.
     """
 
-    __slots__ = ("_limiter", "acquired_at", "is_suspended", "name", "running", "since")
+    __slots__ = ("_limiter", "acquired_at", "is_suspended", "name", "running", "since", "workload")
 
-    def __init__(self, limiter: ConcurrencyLimiter, name: str) -> None:
+    def __init__(self, limiter: ConcurrencyLimiter, name: str, workload: str) -> None:
         self.name = name
+        self.workload = workload
         self.acquired_at = 0.0
         """When the slot was acquired, in loop time."""
         self._limiter = limiter
@@ -366,7 +417,7 @@ class WaitQueue(Generic[_T]):
         """
         loop = asyncio.get_running_loop()
         waiter: asyncio.Future[None] = loop.create_future()
-        self.waiters[waiter] = item
+        self._add(waiter, item)
         timer = get_deadline_timer(loop)
         timer.set(waiter, until, partial(self._reject, waiter, describe_timeout))
         try:
@@ -377,13 +428,20 @@ class WaitQueue(Generic[_T]):
             raise
         finally:
             timer.clear(waiter)
-            self.waiters.pop(waiter, None)
+            if waiter in self.waiters:
+                self._remove(waiter)
+
+    def _add(self, waiter: asyncio.Future[None], item: _T) -> None:
+        self.waiters[waiter] = item
+
+    def _remove(self, waiter: asyncio.Future[None]) -> _T:
+        return self.waiters.pop(waiter)
 
     def wake_next(self) -> _T | None:
         """Wake the first waiter and return its item, or None if the queue is empty."""
         while self.waiters:
             waiter = next(iter(self.waiters))
-            item = self.waiters.pop(waiter)
+            item = self._remove(waiter)
             if not waiter.done():
                 waiter.set_result(None)
                 return item
@@ -393,7 +451,7 @@ class WaitQueue(Generic[_T]):
         """Like `wake_next`, for the first waiter whose item matches."""
         for waiter, item in self.waiters.items():
             if not waiter.done() and matches(item):
-                del self.waiters[waiter]
+                self._remove(waiter)
                 waiter.set_result(None)
                 return item
         return None
@@ -406,6 +464,43 @@ class WaitQueue(Generic[_T]):
     def _reject(self, waiter: asyncio.Future[None], describe_timeout: Callable[[], str]) -> None:
         if not waiter.done():
             waiter.set_exception(TimeoutError(describe_timeout()))
+
+
+class _SlotQueue(WaitQueue[ConcurrencySlot]):
+    """The transactions that wait for a slot, indexed by workload."""
+
+    def __init__(self) -> None:
+        super().__init__(undo=ConcurrencySlot.release)
+        self._workloads: dict[str, dict[asyncio.Future[None], None]] = {}
+        """The waiters of each workload. A workload moves to the end when it is served."""
+
+    def choose_workload(self, held: Iterable[str]) -> str:
+        """Return the waiting workload that occurs least often in `held`. Equal ones take turns."""
+        if len(self._workloads) == 1:
+            return next(iter(self._workloads))
+        return min(self._workloads, key=Counter(held).__getitem__)
+
+    def wake_workload(self, workload: str) -> ConcurrencySlot | None:
+        """Dequeue a workload's first waiter, and return its slot unless it has stopped waiting."""
+        waiter = next(iter(self._workloads[workload]))
+        slot = self._remove(waiter)
+        if waiter.done():
+            return None
+        waiter.set_result(None)
+        if workload in self._workloads:
+            self._workloads[workload] = self._workloads.pop(workload)
+        return slot
+
+    def _add(self, waiter: asyncio.Future[None], item: ConcurrencySlot) -> None:
+        super()._add(waiter, item)
+        self._workloads.setdefault(item.workload, {})[waiter] = None
+
+    def _remove(self, waiter: asyncio.Future[None]) -> ConcurrencySlot:
+        slot = super()._remove(waiter)
+        del self._workloads[slot.workload][waiter]
+        if not self._workloads[slot.workload]:
+            del self._workloads[slot.workload]
+        return slot
 
 
 def format_holders(holders: Sequence[tuple[str, float]]) -> str:

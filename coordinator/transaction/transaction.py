@@ -297,7 +297,7 @@ class GlobalTransaction:
         self._take_reserved_slot = take_slot
 
     def _release_slot(self) -> None:
-        """Admit another transaction, while this one only waits for its second phase."""
+        """Admit another transaction, while this one only waits for its second phase or thread."""
         if self._slot is not None and self._owns_slot:
             self._slot.release()
 
@@ -382,7 +382,10 @@ class GlobalTransaction:
         if self._slot is not None:
             return
         if self._admission_mutex is None and not self.is_over:
-            self._slot = self._engine.limiter.try_acquire(self._driver.core.id)
+            driver = self._driver
+            self._slot = self._engine.limiter.try_acquire(
+                driver.core.id, driver.name.description.name
+            )
             self._owns_slot = self._slot is not None
         if self._slot is None:
             await self._wait_for_shared_slot()
@@ -399,7 +402,10 @@ class GlobalTransaction:
         transaction_id = self._driver.core.id
         try:
             slot = await self._engine.limiter.acquire(
-                transaction_id, self.waits_end, has_connection=self.has_external_connection
+                transaction_id,
+                self.waits_end,
+                self._driver.name.description.name,
+                has_connection=self.has_external_connection,
             )
         except TimeoutError as error:
             reason = str(error)
@@ -499,12 +505,16 @@ class GlobalTransaction:
     def _expire(self) -> None:
         if self._driver.core.phase is Phase.ACTIVE:
             self._start_diagnosis().add_done_callback(self._abort_after_deadline)
+        else:
+            self._abort_after_deadline(None)
 
     def _abort_after_deadline(self, _: object) -> None:
         # The body may have returned during the diagnosis.
         if self._driver.core.phase is Phase.ACTIVE:
             self._is_expired = True
             self._abort_for_timeout()
+        if not self.is_left:
+            self._release_slot()  # the thread may never return
 
     def _start_diagnosis(self) -> asyncio.Task[None]:
         """Start a short task that stores the waits at the deadline in `_diagnosed_waits`."""

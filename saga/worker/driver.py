@@ -144,6 +144,7 @@ class SagaDriver:
     ) -> None:
         self.run = run = start.run
         self.saga_id = start.saga
+        self.function_name = start.definition
         self.ahead_ms = body.ahead_ms
         self.starting_commit = body.after
         """The transaction that started the saga, until its rows are known to be visible."""
@@ -322,7 +323,8 @@ class SagaDriver:
             self._saga, arguments, self.run, self._host.threads, self._context, self.saga_id
         )
         is_loaded = self._start_record is None
-        if is_loaded and self.ahead_ms and not self._host.takeovers.is_pending(self.run):
+        may_pass = self.ahead_ms or self.run in self._host.queue.passing
+        if is_loaded and may_pass and not self._host.takeovers.is_pending(self.run):
             self._host.capacity.try_acquire(self.run)  # a full worker may have claimed it
         elif self.is_started_directly or is_loaded:  # claimed with room for it, or on trial
             self._host.capacity.take(self.run, is_direct=self.is_started_directly)

@@ -112,7 +112,9 @@ class SagaEngine:
         self.held_deliveries = HeldDeliveries(self)
         self.fitness = WorkerFitness(self)
         self.queue = WorkQueue(self, registry)
-        self.capacity = SagaCapacity(self.engine.settings.saga_concurrency, self.queue.on_room)
+        self.capacity = SagaCapacity(
+            self.engine.settings.saga_concurrency, self.queue.on_room, self._get_function_name
+        )
         self._purge_sagas = partial(purge_sagas, coordinator, cursors={})
         self.registry = registry
         self._services = registry.services
@@ -264,6 +266,10 @@ class SagaEngine:
             record.block = None
             record.should_retake = False
         driver.open(get_arguments(body, entries), entries)
+
+    def _get_function_name(self, run: RunId) -> str:
+        driver = self.drivers.get(run)
+        return "" if driver is None else driver.function_name
 
     def drive_when_started(self, saga: str) -> None:
         """Drive, without waiting for a scan, a saga that a local commit may have started."""

@@ -191,7 +191,7 @@ class PostgresDatabase:
     async def import_sqlalchemy(self) -> None:
         """Load the integration in a thread, since importing SQLAlchemy takes a second or two."""
         if self._sqlalchemy is None:
-            await asyncio.to_thread(self.load_sqlalchemy)
+            await run_in_thread(self.load_sqlalchemy)
 
     async def _spawn(
         self, transaction: GlobalTransaction, function: Callable[..., Any], lock: LockHandle | None

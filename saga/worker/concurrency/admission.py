@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING
 from syncpoint.coordinator.engine.limiter import ConcurrencySlot
 from syncpoint.coordinator.model import TransactionId, id_time_ms
 from syncpoint.coordinator.runtime.scheduling import get_deadline_timer
+from syncpoint.coordinator.runtime.workloads import background_workload
 
 from ...core.events import CallAdmitted, CallStep, CallWaiting
 from ...core.model import CHILD_STEP_PREFIX, LOCK_STEP, OperationKind
@@ -77,6 +78,8 @@ class Admission:
         self, backoff: float | None, limit: Limit | None, key: str, *, needs_thread: bool
     ) -> None:
         """Return when the call may begin. Call `release` afterwards, even if this raises."""
+        # The call has its own context, so this also covers the transactions that a step begins.
+        background_workload.set(f"saga {self._driver.function_name}")
         if self._driver.starting_commit is not None:
             await self._wait_for_rows(self._driver.starting_commit)
         if backoff is not None and not self._is_urgent:
@@ -216,10 +219,11 @@ class Admission:
 
     async def _acquire_thread(self) -> None:
         threads = self._host.threads
-        self.thread = threads.try_acquire_thread()
+        function = self._driver.function_name
+        self.thread = threads.try_acquire_thread(function)
         if self.thread is None:
             with self._waiting("saga_threads"):
-                self.thread = await threads.acquire_thread(self._driver.ahead_ms)
+                self.thread = await threads.acquire_thread(function, self._driver.ahead_ms)
         self.thread.on_exit = self._release_permit
 
     async def _acquire_slot(self, name: str) -> None:

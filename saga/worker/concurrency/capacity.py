@@ -2,7 +2,7 @@
 
 A saga keeps its slot from step to step, and returns it when it does nothing but wait. Its next call
 then queues for a slot, ahead of the sagas that are still in the log. A parent thus never holds the
-slot that its child needs.
+slot that its child needs. A returned slot goes to the saga function that holds the fewest.
 
 A step can also wait for another saga by means that the worker cannot see, such as polling a table.
 So that this cannot deadlock, a queue that has not advanced for long is lent one more slot.
@@ -25,10 +25,15 @@ MAX_STALL_SECONDS = 60.0
 class SagaCapacity:
     """The slots of one saga engine, granted by a `WaiterQueue`. Used on the coordinator's loop."""
 
-    def __init__(self, slots: int, on_room: Callable[[], None]) -> None:
+    def __init__(
+        self, slots: int, on_room: Callable[[], None], get_function: Callable[[RunId], str]
+    ) -> None:
         self._slots = slots
         self._on_room = on_room
-        self._holders: set[RunId] = set()
+        self._get_function = get_function
+        self._holders: dict[RunId, str] = {}
+        """The saga function of each holder."""
+        self._held = Counter[str]()
         self._direct: set[RunId] = set()
         """Holders that were started directly. Nothing bounds them, so they could starve a queue."""
         self._loans = SlotLoans()
@@ -65,9 +70,11 @@ class SagaCapacity:
     def take(self, run: RunId, *, is_direct: bool = False) -> None:
         """Give a saga a slot, even if none is free."""
         if run not in self._lenders:
-            if is_direct and run not in self._holders:
-                self._direct.add(run)
-            self._holders.add(run)
+            if run not in self._holders:
+                function = self._holders[run] = self._get_function(run)
+                self._held[function] += 1
+                if is_direct:
+                    self._direct.add(run)
             self._dequeue(run)
 
     def try_acquire(self, run: RunId) -> bool:
@@ -81,13 +88,14 @@ class SagaCapacity:
         while not self.try_acquire(run):
             if run not in self._granted:
                 self._granted[run] = asyncio.Event()
-                self._queued.add(run, ahead_ms)
+                self._queued.add(run, ahead_ms, self._get_function(run))
             self._watch_for_stall()
             await self._granted[run].wait()
 
     def release(self, run: RunId) -> None:
         """Give up the saga's slot or its place in the queue, if it has either."""
-        self._holders.discard(run)
+        if run in self._holders:
+            self._held[self._holders.pop(run)] -= 1
         self._direct.discard(run)
         self._loans.on_release(run)
         self._dequeue(run)
@@ -120,14 +128,14 @@ class SagaCapacity:
     def _admit_queued(self) -> None:
         while self._queued and self._can_admit():
             self._cancel_stall_timer()
-            self.take(self._queued.first)
+            self.take(self._queued.choose(self._held))
             self._turnover += 1
         self._watch_for_stall()
 
     def _lend(self) -> None:
         self._stall_timer = None
-        self._loans.add(self._holders - self._direct)
-        self.take(self._queued.first)  # even if `take` has exceeded the bound before
+        self._loans.add(self._holders.keys() - self._direct)
+        self.take(self._queued.choose(self._held))  # even if `take` has exceeded the bound before
         self._watch_for_stall()
 
     def _watch_for_stall(self) -> None:

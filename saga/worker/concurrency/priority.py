@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left, insort
+from collections import Counter
 from collections.abc import Collection
 from itertools import count, takewhile
 from typing import TYPE_CHECKING, Generic, TypeVar
@@ -101,29 +102,47 @@ class WaiterQueue(Generic[_T]):
 
     def __init__(self) -> None:
         self.ahead: set[_T] = set()
-        self._places: dict[_T, tuple[float, int, _T]] = {}
-        self._order: list[tuple[float, int, _T]] = []
+        self._places: dict[_T, tuple[str, tuple[float, int, _T]]] = {}
+        self._orders: dict[str, list[tuple[float, int, _T]]] = {}
+        """The places of each saga function's waiters, in order."""
         self._arrivals = count()
 
     def __len__(self) -> int:
-        return len(self._order)
+        return len(self._places)
 
     @property
     def first(self) -> _T:
-        """The waiter to serve next."""
-        return self._order[0][-1]
+        """The first waiter, whatever its function."""
+        return min(order[0] for order in self._orders.values())[-1]
 
-    def add(self, waiter: _T, ahead_ms: float) -> None:
+    def choose(self, held: Counter[str]) -> _T:
+        """Return the first waiter if it has a head start, or else that of `choose_fairly`."""
+        return self.first if self.ahead and self.first in self.ahead else self.choose_fairly(held)
+
+    def choose_fairly(self, held: Counter[str]) -> _T:
+        """Return the first waiter of the functions that hold the fewest slots."""
+        return min((held[name], order[0]) for name, order in self._orders.items())[1][-1]
+
+    def get_function(self, waiter: _T) -> str:
+        """Return the saga function of a queued waiter."""
+        return self._places[waiter][0]
+
+    def add(self, waiter: _T, ahead_ms: float, function: str = "") -> None:
         """Queue a new waiter."""
         since = asyncio.get_running_loop().time() - ahead_ms / 1000
-        self._places[waiter] = since, next(self._arrivals), waiter
-        insort(self._order, self._places[waiter])
+        place = since, next(self._arrivals), waiter
+        self._places[waiter] = function, place
+        insort(self._orders.setdefault(function, []), place)
         if ahead_ms:
             self.ahead.add(waiter)
 
     def remove(self, waiter: _T) -> None:
         """Remove a queued waiter."""
-        del self._order[bisect_left(self._order, self._places.pop(waiter))]
+        function, place = self._places.pop(waiter)
+        order = self._orders[function]
+        del order[bisect_left(order, place)]
+        if not order:
+            del self._orders[function]
         self.ahead.discard(waiter)
 
     def pop(self) -> _T:

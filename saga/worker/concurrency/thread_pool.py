@@ -7,6 +7,10 @@ another saga keeps its thread but frees its slot, which that saga may need.
 
 Steps can also wait for queued steps by other means. A slot is lent soon if all of them visibly wait
 for another thread. Steps that poll look like slow ones, so they get one late, but before a timeout.
+
+A free slot goes to the saga function that holds the fewest. A thread cannot be stopped, so hung
+steps may never free one. While slow steps hold all slots, a function without any therefore gets one
+of a few *spare* slots beyond the limit.
 """
 
 from __future__ import annotations
@@ -16,6 +20,7 @@ import logging
 import queue
 import sys
 import threading
+from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from contextvars import copy_context
@@ -26,6 +31,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 from syncpoint.coordinator.runtime.django_connections import close_connections
 from syncpoint.coordinator.runtime.log_setup import emit, retry_level
 from syncpoint.coordinator.runtime.retry import Backoff, is_resource_exhaustion
+from syncpoint.coordinator.runtime.workloads import count_reserve
 
 from .capacity import MAX_STALL_SECONDS, SlotLoans
 from .priority import WaiterQueue
@@ -37,6 +43,7 @@ logger = logging.getLogger("syncpoint.sagas")
 
 INITIAL_STALL_TIMEOUT = 1.0
 """Seconds between the checks for a deadlock while steps queue and none ends."""
+SLOW_STEP_SECONDS = 1.0
 INITIAL_BACKOFF = 0.05
 """Seconds before retrying after the system refused to create a thread. It doubles."""
 MAX_BACKOFF = 1.0
@@ -52,6 +59,8 @@ class SagaThreadPool:
         self._functions: dict[EvictableFunction, None] = {}
         """In least recently used order."""
         self._slots_in_use = 0
+        self._held = Counter[str]()
+        """The slots in use, by saga function."""
         self._waiters: WaiterQueue[asyncio.Future[None]] = WaiterQueue()
         self.holders: set[StepThread] = set()
         self._loans = SlotLoans()
@@ -77,27 +86,27 @@ class SagaThreadPool:
 
     # For steps.
 
-    def try_acquire_thread(self) -> StepThread | None:
+    def try_acquire_thread(self, function: str) -> StepThread | None:
         """Return a new thread for one call of a step, or None if that requires a wait."""
         if not self._has_free_slot() or self._waiters:
             return None
         try:
-            thread = StepThread(asyncio.get_running_loop(), self)
+            thread = StepThread(asyncio.get_running_loop(), self, function)
         except (RuntimeError, MemoryError):  # `acquire_thread` retries and reports it
             return None
-        self._slots_in_use += 1
+        self._take_slot(function)
         return thread
 
-    async def acquire_thread(self, ahead_ms: int = 0) -> StepThread:
+    async def acquire_thread(self, function: str, ahead_ms: int = 0) -> StepThread:
         """Wait for a slot and return a new thread for one call of a step."""
-        await self.acquire_slot(ahead_ms)
+        await self.acquire_slot(function, ahead_ms)
         loop = asyncio.get_running_loop()
         failures = 0
         backoff = Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
         try:
             while True:
                 try:
-                    return StepThread(loop, self)
+                    return StepThread(loop, self, function)
                 except (RuntimeError, MemoryError) as error:
                     if not is_resource_exhaustion(error):
                         raise
@@ -106,44 +115,75 @@ class SagaThreadPool:
                 self.evict_all()
                 await asyncio.sleep(backoff.advance())
         except BaseException:
-            self.release_slot()
+            self.release_slot(function)
             raise
 
-    async def acquire_slot(self, ahead_ms: int = 0, *, first: bool = False) -> None:
+    async def acquire_slot(self, function: str, ahead_ms: int = 0, *, first: bool = False) -> None:
         """Take a slot; `first` is for a step that already has a thread, so that it ends soon."""
         if self._has_free_slot() and not self._waiters:
-            self._slots_in_use += 1
+            self._take_slot(function)
             return
         waiter = asyncio.get_running_loop().create_future()
-        self._waiters.add(waiter, inf if first else ahead_ms)
+        self._waiters.add(waiter, inf if first else ahead_ms, function)
+        self._grant_spare_slots()
         if self._stall_timer is None:
             self._reset_stall_timer()
         try:
             await waiter
         except asyncio.CancelledError:
             if waiter.done() and not waiter.cancelled():
-                self.release_slot()
+                self.release_slot(function)
             raise
 
     def _has_free_slot(self) -> bool:
         return self._slots_in_use < self._limit + len(self._loans)
 
-    def release_slot(self, holder: StepThread | None = None) -> None:
+    def _take_slot(self, function: str) -> None:
+        self._slots_in_use += 1
+        self._held[function] += 1
+
+    def _count_spare_in_use(self) -> int:
+        return self._slots_in_use - self._limit - len(self._loans)
+
+    def release_slot(self, function: str, holder: StepThread | None = None) -> None:
+        was_spare = self._count_spare_in_use() > 0
         if holder is not None:
             self.holders.remove(holder)
             self._loans.on_release(holder)
         self._slots_in_use -= 1
+        self._held[function] -= 1
         if self._has_free_slot():
-            self._slots_in_use += self._wake_next()
-        self._reset_stall_timer()
+            self._wake_next()
+        self._grant_spare_slots()
+        if not (was_spare and self._waiters):  # the other holders may still be deadlocked
+            self._reset_stall_timer()
 
     def _wake_next(self) -> bool:
         while self._waiters:
-            waiter = self._waiters.pop()
-            if not waiter.done():
-                waiter.set_result(None)
+            if self._wake(self._waiters.choose(self._held)):
                 return True
         return False
+
+    def _wake(self, waiter: asyncio.Future[None]) -> bool:
+        """Dequeue a waiter, and give it a slot unless it was cancelled."""
+        function = self._waiters.get_function(waiter)
+        self._waiters.remove(waiter)
+        if waiter.done():
+            return False
+        self._take_slot(function)
+        waiter.set_result(None)
+        return True
+
+    def _grant_spare_slots(self) -> None:
+        while self._waiters and self._count_spare_in_use() < count_reserve(self._limit):
+            waiter = self._waiters.choose_fairly(self._held)
+            if self._held[self._waiters.get_function(waiter)] or self._count_slow() < self._limit:
+                return
+            self._wake(waiter)
+
+    def _count_slow(self) -> int:
+        before = asyncio.get_running_loop().time() - SLOW_STEP_SECONDS
+        return sum(thread.started_at <= before for thread in self.holders)
 
     def _reset_stall_timer(self) -> None:
         if self._stall_timer is not None:
@@ -158,11 +198,11 @@ class SagaThreadPool:
 
     def _lend_if_stalled(self, since: float) -> None:
         now = asyncio.get_running_loop().time()
+        self._grant_spare_slots()
         if not self.holders or now < since + self._choose_stall_seconds(since, now):
             self._watch_for_stall(since)
             return
         if self._wake_next():
-            self._slots_in_use += 1
             self._loans.add(self.holders)
         self._reset_stall_timer()
 
@@ -187,9 +227,13 @@ class StepThread:
     It starts with a slot of `pool`, which is used on `loop`.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, pool: SagaThreadPool) -> None:
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, pool: SagaThreadPool, saga_function: str
+    ) -> None:
         self._loop = loop
         self._pool = pool
+        self._saga_function = saga_function
+        self.started_at = loop.time()
         self.deadline = inf
         """The loop time at which its step times out."""
         self.on_exit: Callable[[], None] | None = None
@@ -246,11 +290,11 @@ class StepThread:
     async def _end_wait(self) -> None:
         self._waits -= 1
         if self._needs_slot():
-            await self._pool.acquire_slot(first=True)
+            await self._pool.acquire_slot(self._saga_function, first=True)
             if self._needs_slot():
                 self._pool.holders.add(self)
             else:
-                self._pool.release_slot()
+                self._pool.release_slot(self._saga_function)
 
     def _needs_slot(self) -> bool:
         return not (self in self._pool.holders or self._waits or self._has_ended)
@@ -258,7 +302,7 @@ class StepThread:
     def free_slot(self) -> None:
         """Let another step have a thread, although this one may not have ended."""
         if self in self._pool.holders:
-            self._pool.release_slot(self)
+            self._pool.release_slot(self._saga_function, self)
 
     def _on_exit(self) -> None:
         self._has_ended = True

@@ -65,6 +65,7 @@ from ...serialization.values import InputArguments
 from ..concurrency.backlog import MAX_KEY_WAITERS, MAX_UNCOUNTED_WAITERS, LimitBacklogs
 from ..concurrency.priority import HeadStartSearch, choose_search_delay
 from ..steps.executor import logger
+from .passing import PassingSearch
 from .takeover_rules import refresh_run
 
 if TYPE_CHECKING:
@@ -115,6 +116,9 @@ class WorkQueue:
         """Claimed sagas that have no driver yet."""
         self.backlogs = LimitBacklogs()
         self.head_starts = HeadStartSearch(host, registry.functions.keys())
+        self._passing_search = PassingSearch(host)
+        self.passing: set[RunId] = set()
+        """The sagas that are being claimed past another function's backlog, even without room."""
         self.has_backlog = False
         """The last poll had no room to spare, so due sagas may be waiting."""
         self._has_seen_head_start = False
@@ -294,6 +298,8 @@ class WorkQueue:
     async def _poll(self) -> bool:
         """Claim and start a batch, and return whether it was as large as allowed."""
         drains = self._engine.cluster.is_drained
+        if found := self._passing_search.take_found(has_backlog=self.has_backlog and not drains):
+            await self._claim_passing(found)
         room = 0 if drains else self.count_room()
         self._is_full = room <= 0
         if self._is_full:
@@ -320,6 +326,15 @@ class WorkQueue:
         chosen = passing + chosen
         chosen = chosen[: max(self.count_room(), 0)]  # a scan may have taken room meanwhile
         return await self._claim(chosen) >= room
+
+    async def _claim_passing(self, found: Sequence[SagaRun]) -> None:
+        if self._host.fitness.has_fitter_peer():
+            return
+        self.passing.update(saga_run.start.run for saga_run in found)
+        try:
+            await self._claim([*filter(self._is_ready, found)])
+        finally:
+            self.passing.clear()
 
     async def _claim(self, chosen: Sequence[SagaRun]) -> int:
         """Start the sagas that no other process claims first, and return their number."""

@@ -323,12 +323,12 @@ async def test_rate_admits_no_burst_while_threads_are_busy(monkeypatch) -> None:
     sagas, is_free = Sagas(coordinator), asyncio.Event()
     acquire = SagaThreadPool.acquire_thread
 
-    async def acquire_when_free(pool: SagaThreadPool, ahead_ms: int) -> Any:
+    async def acquire_when_free(pool: SagaThreadPool, function: str, ahead_ms: int) -> Any:
         await is_free.wait()
-        return await acquire(pool, ahead_ms)
+        return await acquire(pool, function, ahead_ms)
 
     monkeypatch.setattr(SagaThreadPool, "acquire_thread", acquire_when_free)
-    monkeypatch.setattr(SagaThreadPool, "try_acquire_thread", lambda pool: None)
+    monkeypatch.setattr(SagaThreadPool, "try_acquire_thread", lambda pool, function: None)
 
     @sagas.step(harmless=True, limit=sagas.limit("payments", per_second=20))
     def charge() -> None: ...

@@ -1,0 +1,72 @@
+"""Find the due sagas that wait in the queue behind the backlog of another saga function.
+
+The queue is ordered by due time alone, so such a search may read all of it. It therefore runs
+beside the polls and only during a backlog, and the workers together spend a twentieth of the time
+on it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import suppress
+from math import inf
+from typing import TYPE_CHECKING
+
+from syncpoint.coordinator.errors import TransactionError
+from syncpoint.coordinator.log.journal import SagaRun
+from syncpoint.coordinator.runtime.workloads import count_reserve
+
+from ...journal.store import WOKEN_AHEAD, iter_due_pages
+from ..concurrency.priority import MIN_SEARCH_DELAY_FACTOR, SEARCH_DELAY
+
+if TYPE_CHECKING:
+    from ..engine import SagaEngine
+
+MIN_OVERDUE_MS = 2_000
+"""How long a due saga is left to the workers that have room for it."""
+MAX_FOUND = 100
+
+
+class PassingSearch:
+    """Lists due sagas of the functions that have few sagas in one worker's memory."""
+
+    def __init__(self, host: SagaEngine) -> None:
+        self._host = host
+        self._share = min(count_reserve(host.engine.settings.saga_concurrency), MAX_FOUND)
+        self._found: list[SagaRun] = []
+        self._search_at = 0.0
+
+    def take_found(self, *, has_backlog: bool) -> list[SagaRun]:
+        """Return the sagas of the last search, and begin another if it is time for one."""
+        found = self._found
+        self._found = []
+        now = self._host.engine.loop.time()
+        if not has_backlog:
+            return []
+        if self._share and not found and now >= self._search_at:
+            self._search_at = inf
+            self._host.spawn(self._search(now))
+        return found
+
+    async def _search(self, began: float) -> None:
+        host = self._host
+        try:
+            with suppress(TransactionError):  # scans report a failing log
+                self._found = await self._list_overdue()
+        finally:
+            now = host.engine.loop.time()
+            factor = MIN_SEARCH_DELAY_FACTOR * (len(host.queue.list_workers()) + 1)
+            self._search_at = now + max(SEARCH_DELAY, (now - began) * factor)
+
+    async def _list_overdue(self) -> list[SagaRun]:
+        host = self._host
+        # Sagas without a slot count too, or parents that wait for children would fill the memory.
+        loaded = Counter(driver.function_name for driver in host.drivers.values())
+        names = {name for name in host.registry.functions if loaded[name] < self._share}
+        if not names:
+            return []
+        last_ms = host.clock.now_ms() - MIN_OVERDUE_MS
+        async for page in iter_due_pages(host.journal, WOKEN_AHEAD, last_ms, names, MAX_FOUND):
+            if found := [*filter(host.queue.can_run, page)]:
+                return found[: self._share]
+        return []
