@@ -32,6 +32,7 @@ from syncpoint.coordinator.errors import (
 from syncpoint.coordinator.participant import OptionalPrepare
 from syncpoint.coordinator.runtime.log_setup import describe_error_type, emit, retry_level
 from syncpoint.coordinator.runtime.scheduling import bind_clock, run_background_job
+from syncpoint.coordinator.runtime.workloads import running_as
 from syncpoint.coordinator.transaction.context import required
 
 from ..client.failures import is_record_error, topic_error
@@ -295,7 +296,8 @@ class Relay:
         retry = RequestRetryBudget(self._coordinator._require_engine().settings.timeout)
         while True:
             try:
-                return await self._publish_batch(rows_max)
+                with running_as(f"relay {self._outbox.name}"):
+                    return await self._publish_batch(rows_max)
             except _RequestUnanswered as error:
                 if self._is_polling or not await retry.back_off():  # `run` logs it and retries
                     raise TransactionAborted(str(error), retryable=True) from error.__cause__
