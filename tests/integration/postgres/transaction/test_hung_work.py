@@ -16,7 +16,7 @@ from tests.support.proxy import Proxy
 from tests.support.servers.postgres import query
 from tests.support.waiting import until
 
-INSERT = "INSERT INTO entry (note) VALUES ('a')"
+INSERT = "INSERT INTO entry (note) VALUES (gen_random_uuid())"
 
 
 async def insert(coordinator, participant):

@@ -269,12 +269,12 @@ async def test_head_start_passes_the_unloaded_backlog_of_a_limit(cluster, client
 async def test_head_start_goes_first_for_a_thread(cluster):
     worker = await cluster.add(slots=10)
     threads = worker.sagas._runtime.engine().threads
-    await threads.acquire_slot()
+    await threads.acquire_slot("job")
     handles = await worker.fill("thread", 3)
     await asyncio.sleep(1)
     await worker.job.ahead(HOUR).enqueue("urgent", "thread")
     await asyncio.sleep(1)
-    threads.release_slot()
+    threads.release_slot("job")
     for handle in handles:
         await handle.result()
     assert cluster.calls[0] == "urgent"
