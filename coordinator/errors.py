@@ -423,6 +423,21 @@ class ConfigurationError(TransactionError):
     """A setting or an argument is invalid, and nothing was started. The message names the fix."""
 
 
+def invalid_data_error(message: str) -> ConfigurationError:
+    """Return the error for an argument that may come from a request or a record, such as an id.
+
+    It is marked instead of subclassed, because journals and metrics store the name of its class.
+    """
+    error = ConfigurationError(message)
+    vars(error)["_is_invalid_data"] = True
+    return error
+
+
+def is_invalid_data(error: BaseException) -> bool:
+    """Return whether a `ConfigurationError` concerns only the data of one call."""
+    return isinstance(error, IdempotencyKeyConflict) or "_is_invalid_data" in vars(error)
+
+
 class ParticipantNotOpen(TransactionAborted, ConfigurationError):
     """A participant's server has been down since the coordinator opened.
 

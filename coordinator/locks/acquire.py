@@ -36,7 +36,7 @@ from weakref import WeakKeyDictionary
 from uuid_utils import uuid7
 
 from ..engine.engine import TransactionEngine
-from ..errors import ConfigurationError, LockTimeout, TransactionError
+from ..errors import LockTimeout, TransactionError, invalid_data_error
 from ..log.base import KeyAttempt, KeyState, Log
 from ..log.journal import get_run
 from ..model import LOCKS, Claim, MemberId, RunId, TransactionId, id_floor, id_time_ms
@@ -69,19 +69,19 @@ _successors: dict[
 def check_names(names: Sequence[object]) -> tuple[str, ...]:
     """Validate lock names, and return them in acquisition order. Raises `ConfigurationError`."""
     if not names:
-        raise ConfigurationError("a lock needs a name: write for instance lock('stock/17')")
+        raise invalid_data_error("a lock needs a name: write for instance lock('stock/17')")
     return tuple(sorted({check_name(name) for name in names}))
 
 
 def check_name(name: object) -> str:
     """Validate a lock name, and return its NFC form. Raises `ConfigurationError`."""
     if not isinstance(name, str):
-        raise ConfigurationError(
+        raise invalid_data_error(
             f"a lock's name is text, not {type(name).__name__} ({name!r:.80}): convert it, for "
             "instance with str()"
         )
     if name != name.strip() or _CONTROL.search(name):
-        raise ConfigurationError(
+        raise invalid_data_error(
             f"a lock's name must be one line without surrounding whitespace, and {name!r:.80} "
             "would be a different lock than it appears to be: use .strip()"
         )
@@ -89,11 +89,11 @@ def check_name(name: object) -> str:
     try:
         size = len(composed.encode())
     except UnicodeEncodeError as error:
-        raise ConfigurationError(
+        raise invalid_data_error(
             f"the lock's name {name!r:.80} is not valid Unicode: {error}"
         ) from None
     if not 1 <= size <= MAX_NAME_BYTES:
-        raise ConfigurationError(
+        raise invalid_data_error(
             f"a lock's name has 1 to {MAX_NAME_BYTES} bytes, this one {size}: {name!r:.80}"
         )
     return composed

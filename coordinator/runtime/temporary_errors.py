@@ -16,6 +16,7 @@ import traceback
 from collections.abc import Iterator
 from contextlib import suppress
 from enum import Flag, auto
+from typing import Any
 
 from ..errors import (
     AlreadyDecided,
@@ -177,6 +178,10 @@ _ERROR_CLASS_NAMES = {
 }
 _RETRYABLE_STATUSES = {408, 425, 429, 502, 503, 504}
 """HTTP statuses that indicate a temporary condition."""
+_RETRYABLE_REGISTRY_STATUSES = {*_RETRYABLE_STATUSES, 500}
+"""A schema registry also answers 500 while its own store or its leader is unavailable."""
+_RETRYABLE_GRPC_CODES = {"UNAVAILABLE", "DEADLINE_EXCEEDED"}
+"""Without RESOURCE_EXHAUSTED, which is also the code for a message that is too large."""
 _MISTAKE_CLASS_NAMES = {
     "ProgrammingError",  # an invalid option, or a listener's statement
     "DataError",
@@ -410,6 +415,20 @@ def indicates_network_error(error: BaseException) -> bool:
     if any(cls.__name__ in _ERROR_CLASS_NAMES and cls.__module__ != "sqlite3" for cls in classes):
         return True
     return get_http_status(error) in _RETRYABLE_STATUSES
+
+
+def indicates_service_outage(error: BaseException) -> bool:
+    """Like `indicates_network_error`, but also for gRPC and Confluent's schema registry client.
+
+    Only consumers use this. A step without `attempts` runs once on these clients' errors.
+    """
+    details: Any = error
+    with suppress(Exception):  # another library may have a class of the same name
+        if _has_class(error, "RpcError") and details.code().name in _RETRYABLE_GRPC_CODES:
+            return True
+        if _has_class(error, "SchemaRegistryError"):
+            return details.http_status_code in _RETRYABLE_REGISTRY_STATUSES
+    return indicates_network_error(error)
 
 
 def get_http_status(error: BaseException) -> object:

@@ -24,6 +24,7 @@ from ..errors import (
     LockLost,
     TransactionAborted,
     TransactionError,
+    invalid_data_error,
 )
 from ..locks import acquire
 from ..locks.lock import AsyncLock, BlockingLock, LockCoordinator
@@ -376,7 +377,7 @@ class _TransactionalFunction:
         if self.results is None or not decided.attachment:
             raise decided
         if not self.results.matches_function(decided.attachment):
-            raise ConfigurationError(
+            raise invalid_data_error(
                 f"{self.name} was called with idempotency key {decided.key!r}, under which another "
                 f"function has committed transaction {decided.transaction_id}, or this one when it "
                 "had another name: begin each key with the name of the operation"

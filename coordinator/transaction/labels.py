@@ -19,7 +19,7 @@ from typing import Any
 from uuid import UUID
 
 from ..description import shorten_message
-from ..errors import ConfigurationError
+from ..errors import ConfigurationError, invalid_data_error
 from ..passwords import MASK, is_secret_label, redacted_repr
 from ..runtime import frames
 
@@ -40,7 +40,7 @@ LabelsOption = Labels | Callable[..., Labels]
 def check_name(parameter: str, name: object, limit: int = MAX_NAME_CHARACTERS) -> str:
     """Return `name` if it is printable text of up to `limit` characters, or raise."""
     if not (isinstance(name, str) and name.strip() and name.isprintable() and len(name) <= limit):
-        raise ConfigurationError(
+        raise invalid_data_error(
             f"{parameter} is {redacted_repr(name)}: give printable text of 1 to {limit} characters"
         )
     return str.__str__(name)  # a plain string, since msgspec cannot encode subclasses
@@ -49,13 +49,13 @@ def check_name(parameter: str, name: object, limit: int = MAX_NAME_CHARACTERS) -
 def check_labels(labels: object, existing: Mapping[str, str] | None = None) -> dict[str, str]:
     """Return `existing` updated with `labels` as text, or raise `ConfigurationError`."""
     if not isinstance(labels, (dict, Mapping)):
-        raise ConfigurationError(
+        raise invalid_data_error(
             f"labels are a {type(labels).__name__}: give a dict, such as {{'order': order.id}}"
         )
     checked = dict(existing or ())
     for name, value in labels.items():
         if not (isinstance(name, str) and _match_label_name(name)):
-            raise ConfigurationError(
+            raise invalid_data_error(
                 f"a label is named {name!r:.80}: use up to 64 letters, digits and any of _ . -, "
                 "beginning with a letter"
             )
@@ -64,7 +64,7 @@ def check_labels(labels: object, existing: Mapping[str, str] | None = None) -> d
                 MASK if is_secret_label(name, value) else _format_value(name, value)
             )
         if len(checked) > MAX_LABELS:
-            raise ConfigurationError(
+            raise invalid_data_error(
                 f"label {name!r} is one too many: a transaction has up to {MAX_LABELS} labels"
             )
     return checked
@@ -77,7 +77,7 @@ def _format_value(name: str, value: object) -> str:
         if hasattr(value, "get_secret_value"):
             return MASK
         if not isinstance(value, _VALUE_TYPES) and not hasattr(value, "isoformat"):
-            raise ConfigurationError(
+            raise invalid_data_error(
                 f"label {name!r} is a {type(value).__name__}: give text, a number, a UUID or a date"
             )
     # Values come from data, so a long one is cut instead of failing the transaction.

@@ -20,7 +20,7 @@ from typing import (
 
 import msgspec
 
-from syncpoint.coordinator.errors import ConfigurationError, TransactionError
+from syncpoint.coordinator.errors import ConfigurationError, TransactionError, invalid_data_error
 from syncpoint.coordinator.runtime import asyncio_compat
 from syncpoint.coordinator.runtime.aliases import alias_attribute
 from syncpoint.coordinator.transaction.context import active_transaction, note_write
@@ -289,7 +289,7 @@ class SagaFunction(RecordedSaga, Generic[P, R, H]):
             ConfigurationError: `saga_id` is None.
         """
         if saga_id is None:
-            raise ConfigurationError(f"{self.name}.with_id(None): give text, or leave with_id out")
+            raise invalid_data_error(f"{self.name}.with_id(None): give text, or leave with_id out")
         return SagaInvocation(self, saga_id, self._starter)
 
     def detached(self) -> SagaInvocation[P, R, H]:

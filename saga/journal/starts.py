@@ -20,6 +20,7 @@ from syncpoint.coordinator.errors import (
     LogUnavailable,
     PayloadCodecError,
     TransactionError,
+    invalid_data_error,
 )
 from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.model import RunId, SagaStart, TransactionId, id_time_ms
@@ -50,7 +51,7 @@ def to_start_ms(at: datetime | timedelta | None, now_ms: int) -> int:
     elif isinstance(at, datetime) and at.utcoffset() is not None:
         at_ms = ceil(at.timestamp() * 1000)
     else:
-        raise ConfigurationError(
+        raise invalid_data_error(
             f"the start time is {at!r:.80}: give a datetime with a time zone, or a timedelta"
         )
     return at_ms if at_ms > now_ms else 0
@@ -59,7 +60,7 @@ def to_start_ms(at: datetime | timedelta | None, now_ms: int) -> int:
 def to_ahead_ms(ahead: timedelta) -> int:
     """Convert a head start. Raises `ConfigurationError`."""
     if not (isinstance(ahead, timedelta) and timedelta() <= ahead <= MAX_AHEAD):
-        raise ConfigurationError(
+        raise invalid_data_error(
             f"the head start is {ahead!r:.80}: give a timedelta of 0 to {MAX_AHEAD.days} days, "
             "such as timedelta(hours=1)"
         )
@@ -72,14 +73,14 @@ def build_input_record(
     """Return the start record of a saga that is enqueued by name. Raises `ConfigurationError`."""
     is_text = isinstance(name, str) and name.strip() and name.isprintable()
     if not is_text or name == codec.DELIVERY_FUNCTION:
-        raise ConfigurationError(f"the saga's name is {name!r:.80}: give the name of its function")
+        raise invalid_data_error(f"the saga's name is {name!r:.80}: give the name of its function")
     arguments = {} if arguments is None else arguments
     try:
         if not isinstance(arguments, Mapping) or not all(isinstance(k, str) for k in arguments):
             raise TypeError(f"they are a {type(arguments).__name__} without names as its keys")
         data = msgspec.json.encode(dict(arguments))
     except (TypeError, ValueError, RecursionError) as error:
-        raise ConfigurationError(
+        raise invalid_data_error(
             f"the arguments of saga {name} cannot be recorded ({error}): give a dict of JSON "
             "values by parameter name"
         ) from error
@@ -190,7 +191,7 @@ def validate_saga_id(saga_id: object) -> str:
     except UnicodeEncodeError:  # a lone surrogate
         size = 0
     if not 0 < size <= MAX_SAGA_ID_BYTES:
-        raise ConfigurationError(
+        raise invalid_data_error(
             f"a saga's id is text of 1 to {MAX_SAGA_ID_BYTES} bytes, not {saga_id!r:.80}"
         )
     return str(saga_id)

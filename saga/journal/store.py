@@ -19,6 +19,7 @@ from syncpoint.coordinator.errors import (
     ProtocolError,
     SagaEnded,
     TransactionError,
+    invalid_data_error,
 )
 from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.journal import INDEFINITELY, Journal, SagaRun, get_run
@@ -449,7 +450,7 @@ def create_event(name: str, value: object, key: str | None, by: str) -> EventSen
     """
     check_event_name(name)
     if key is not None and not (isinstance(key, str) and 0 < len(key) <= MAX_KEY_CHARACTERS):
-        raise ConfigurationError(
+        raise invalid_data_error(
             f"event {name}: key is {key!r:.80}: give text of 1 to {MAX_KEY_CHARACTERS} characters, "
             "such as the id of the request that brought it"
         )

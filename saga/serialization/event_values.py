@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from syncpoint.coordinator.errors import ConfigurationError, TransactionError
+from syncpoint.coordinator.errors import ConfigurationError, TransactionError, invalid_data_error
 from syncpoint.coordinator.transaction.fingerprint_codec import name_checksum
 from syncpoint.coordinator.values import plain, records, stored
 from syncpoint.coordinator.values.codec import ValueCodec, encode_with_tags
@@ -32,9 +32,9 @@ _types_by_schema: dict[bytes, EventType] = {}
 def check_event_name(name: object) -> None:
     """Raise `ConfigurationError` unless `name` is a valid event name."""
     if not isinstance(name, str) or not name.strip() or not name.isprintable():
-        raise ConfigurationError(f"an event's name is {name!r:.80}: give text, such as 'approved'")
+        raise invalid_data_error(f"an event's name is {name!r:.80}: give text, such as 'approved'")
     if len(name) > MAX_EVENT_NAME_CHARACTERS:
-        raise ConfigurationError(
+        raise invalid_data_error(
             f"event name {name:.80}… has {len(name)} characters: use at most "
             f"{MAX_EVENT_NAME_CHARACTERS}"
         )

@@ -18,13 +18,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from syncpoint.coordinator.errors import (
     CompensationFailed,
-    ConfigurationError,
     LogUnavailable,
     SagaCompensated,
     SagaPurged,
     SagaTerminated,
     StepFailed,
     TransactionError,
+    invalid_data_error,
 )
 from syncpoint.coordinator.log.base import RecordUnreadable
 from syncpoint.coordinator.log.journal import Journal, SagaRun
@@ -219,7 +219,7 @@ class RunHandle:
 
     async def cancel(self, reason: str) -> None:
         if not isinstance(reason, str) or not reason.strip():
-            raise ConfigurationError(f"cancel({reason!r:.80}): say why: the reason is recorded")
+            raise invalid_data_error(f"cancel({reason!r:.80}): say why: the reason is recorded")
         self._check_outside_start_transaction()
 
         def validate(state: SagaJournalState) -> InterventionResult:
