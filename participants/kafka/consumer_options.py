@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import math
+import re
 from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, Any
 
@@ -14,10 +15,12 @@ from syncpoint.coordinator.runtime.posix import MAX_IDLE_SECONDS
 from syncpoint.coordinator.transaction.decorator import get_function_name, is_coroutine_function
 
 from .json_values import create_deserializer
+from .producer.records import is_topic_name
 
 if TYPE_CHECKING:
     from .participant import Kafka
 
+MAX_BACKOFF = 24 * 3600
 MAX_POLL_RECORDS = 100
 METADATA_MAX_AGE_MS = 5000
 
@@ -55,6 +58,19 @@ def validate_attempts(attempts: float | None, on_failure: object, events: Kafka)
     return validate_count("attempts", attempts)
 
 
+def validate_backoff(backoff: float | None, attempts: float | None) -> float | None:
+    """Return `backoff`, if it is a duration and failed records are retried."""
+    if backoff is None:
+        return None
+    if type(backoff) not in (int, float) or not 0 < backoff <= MAX_BACKOFF:
+        raise ConfigurationError(
+            f"backoff is {backoff!r:.80}: give seconds above 0 and up to {MAX_BACKOFF}"
+        )
+    if attempts is None:
+        raise ConfigurationError("backoff is the delay between a record's attempts: set attempts")
+    return backoff
+
+
 def validate_blocking(blocking: object, *handlers: object) -> bool:
     """Return `blocking`, unless it would run a coroutine function in a thread."""
     if not isinstance(blocking, bool):
@@ -66,6 +82,21 @@ def validate_blocking(blocking: object, *handlers: object) -> bool:
                 "pass blocking=False"
             )
     return blocking
+
+
+def reject_async_deserializers(options: dict[str, Any]) -> None:
+    """Check the options of a synchronous handler, whose thread has no event loop."""
+    for name in ("key_deserializer", "value_deserializer"):
+        if callable(function := options.get(name)) and is_coroutine_function(function):
+            raise async_deserializer_error(name)
+
+
+def async_deserializer_error(option: str) -> ConfigurationError:
+    """Return the error for an asynchronous deserializer of a synchronous handler."""
+    return ConfigurationError(
+        f"{option} is asynchronous, but the handler is synchronous: give a synchronous "
+        "deserializer, or write the handler with `async def`"
+    )
 
 
 def take_deserializers(
@@ -126,8 +157,16 @@ def _longest_broker_wait_ms(options: dict[str, Any]) -> int:
 
 def validate_topics(topics: object) -> list[str]:
     """Return the names of one topic or more."""
-    names = [topics] if isinstance(topics, str) else topics
+    names = [topics] if isinstance(topics, str | re.Pattern) else topics
     names = list(names) if isinstance(names, Iterable) else []
+    for name in names:
+        if isinstance(name, re.Pattern) or (
+            isinstance(name, str) and name and not is_topic_name(name)
+        ):
+            raise ConfigurationError(
+                f"{name!r:.300} is not a topic's name, which has 1 to 249 letters, digits, dots, "
+                "'_' and '-'. Patterns are not supported: give several topics as a list of names"
+            )
     if not names or not all(isinstance(name, str) and name for name in names):
         raise ConfigurationError(f"topics is {topics!r:.120}: give the names of one topic or more")
     return names
@@ -145,5 +184,7 @@ def _validate_options(
             )
         if name not in known:
             hint = did_you_mean(name, known.union(own_arguments) - {"options"})
+            if hint.endswith("'retry_backoff_ms'?"):  # it only delays the client's own requests
+                hint = "for the seconds between a record's attempts, use backoff"
             raise ConfigurationError(f"{name} is not an option of AIOKafkaConsumer: {hint}")
     return given

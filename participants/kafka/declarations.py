@@ -17,8 +17,10 @@ from syncpoint.coordinator.transaction.decorator import get_function_name, is_co
 
 from .consumer_options import (
     build_client_options,
+    reject_async_deserializers,
     take_deserializers,
     validate_attempts,
+    validate_backoff,
     validate_blocking,
     validate_count,
     validate_group,
@@ -86,6 +88,8 @@ def create_decorator(
                 f"give {get_function_name(handler)} another group, or one handler all the topics"
             )
         keywords = arguments | client_options | {"blocking": _infer_blocking(handler, arguments)}
+        if keywords["blocking"]:
+            reject_async_deserializers(client_options)
         events._declared[group] = ConsumerDeclaration(handler, names, keywords)
         return handler
 
@@ -101,6 +105,7 @@ def _validate_arguments(
     options = build_client_options(events, group, batch_size, client_options)
     take_deserializers(options, arguments["on_deserialization_error"], arguments["value_type"])
     validate_attempts(arguments["attempts"], arguments["on_failure"], events)
+    validate_backoff(arguments["backoff"], arguments["attempts"])
     timeout = arguments["timeout"]
     if timeout is not None and not (isinstance(timeout, int | float) and timeout > 0):
         raise ConfigurationError(f"timeout is {timeout!r}: give seconds above 0")

@@ -24,6 +24,7 @@ from syncpoint.coordinator.values.unloaded import encode_loaded
 
 _NON_FINITE = {"nan": "NaN", "inf": "Infinity", "-inf": "-Infinity"}
 _STRING_FOR_FLOAT = re.compile(r"Expected `[^`]*float[^`]*`, got `str`")
+_REJECTION_ATTRIBUTE = "_syncpoint_rejected_value"
 _SUPPORTED = "a dict, a list, a dataclass, or a Pydantic or msgspec model"
 
 
@@ -111,9 +112,16 @@ def create_deserializer(value_type: object) -> Callable[[bytes | None], object]:
         if data is None:
             reason = f"it is a tombstone. To receive those as None, use value_type={name} | None"
         # Not chained: Pydantic's error quotes a shortened input, whose secrets cannot be masked.
-        raise msgspec.ValidationError(f"the record's value is not a valid {name}: {reason}")
+        rejection = msgspec.ValidationError(f"the record's value is not a valid {name}: {reason}")
+        vars(rejection)[_REJECTION_ATTRIBUTE] = True
+        raise rejection
 
     return deserialize
+
+
+def is_rejected_by_value_type(error: BaseException) -> bool:
+    """Tell the error of `value_type` from a handler's own, which may concern other data."""
+    return _REJECTION_ATTRIBUTE in vars(error)
 
 
 def _create_decoder(value_type: Any) -> Callable[[bytes], object]:

@@ -14,6 +14,7 @@ SUPERVISED_OTHERWISE = {
     "participants/kafka/consumer/member.py:run": "the application awaits it, and gets its errors",
     "participants/kafka/consumer/member.py:_consume_assignments": "`Consumer.run` gets its errors",
     "participants/kafka/consumer/member.py:_stay_in_group": "`Consumer.run` gets its errors",
+    "participants/kafka/consumer/partition_tasks.py:supervise": "`Consumer.run` gets its errors",
     "participants/lra/client.py:run": "it ends with its generator",
 }
 """The permitted endless loops, with the reason. An unnecessary entry fails the test."""

@@ -22,6 +22,7 @@ from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted,
 from syncpoint.coordinator.model import Phase
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
+from ..consumer_options import async_deserializer_error
 from .failures import mark_as_from_handler
 from .positions import TRANSACTION_NAME, ConsumerGroup
 from .threads import HandlerThreads
@@ -142,20 +143,26 @@ class HandlerRunner:
     async def dispatch(self, handle: RecordHandler, record: ConsumerRecord) -> None:
         """Deserialize a record and run its handler, or the handler for deserialization errors."""
         fields = {}
-        try:
-            for field, deserialize in self._deserializers.items():
-                fields[field] = deserialize(getattr(record, field))
-        except Exception as error:
-            error.add_note(
-                f"Group {self._group} cannot deserialize the {field} at offset {record.offset} of "
-                f"topic {record.topic}, partition {record.partition}. To skip or forward such "
-                "records, use Consumer(on_deserialization_error=...)"
-            )
-            if self._on_deserialization_error is None:
-                raise
-            await self.call(self._on_deserialization_error, record, error)
-        else:
-            await self.call(handle, dataclasses.replace(record, **fields) if fields else record)
+        for field, deserialize in self._deserializers.items():
+            try:
+                value = deserialize(getattr(record, field))
+                if not self.blocking and inspect.isawaitable(value):
+                    value = await value
+            except Exception as error:
+                error.add_note(
+                    f"Group {self._group} cannot deserialize the {field} at offset {record.offset} "
+                    f"of topic {record.topic}, partition {record.partition}. To skip or forward "
+                    "such records, use Consumer(on_deserialization_error=...)"
+                )
+                if self._on_deserialization_error is None:
+                    raise
+                await self.call(self._on_deserialization_error, record, error)
+                return
+            if self.blocking and inspect.iscoroutine(value):
+                value.close()
+                raise async_deserializer_error(f"{field}_deserializer")
+            fields[field] = value
+        await self.call(handle, dataclasses.replace(record, **fields) if fields else record)
 
     async def call(self, handler: Callable[..., object], *arguments: object) -> None:
         """Run one of the application's functions. Raises if it is of the wrong kind."""

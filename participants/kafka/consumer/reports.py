@@ -39,6 +39,8 @@ class ConsumerReporter:
         self._failing_since: dict[str, float] = {}
         self._stuck: dict[str, str] = {}
         """The latest exception class of each stuck partition."""
+        self._hung: dict[str, int] = {}
+        """The offset of each partition's hung handler, which outlasts an assignment."""
         self._problems: dict[object, str] = {}
         """The heartbeat's standing problems. A stop is kept by name, so a successor clears it."""
 
@@ -79,11 +81,32 @@ class ConsumerReporter:
             self._stuck[partition] = name_failure(cause or error)
             self._publish_stuck()
 
+    def report_hung_handler(self, record: ConsumerRecord) -> None:
+        """Report a handler that still runs after its timeout, on this record or in its batch."""
+        partition = f"{record.topic}/{record.partition}"
+        emit(
+            logger,
+            logging.WARNING,
+            "consumer-handler-hung",
+            "the handler of group {group} still runs after its timeout. It blocks {partition} at "
+            "offset {offset} and counts towards `concurrency`: give its calls a timeout",
+            group=self._group,
+            partition=partition,
+            offset=record.offset,
+        )
+        self._hung[partition] = record.offset
+        self._publish_stuck()
+
+    def report_handler_end(self, partition: TopicPartition) -> None:
+        """Note that a partition no longer waits for a hung handler."""
+        self._hung.pop(f"{partition.topic}/{partition.partition}", None)
+        self._publish_stuck()
+
     def _publish_stuck(self) -> None:
         """Name only one partition, to keep the heartbeat small."""
-        if self._stuck:
-            partition, error_type = next(iter(self._stuck.items()))
-            cause = f"{partition} keeps failing with {error_type}"
+        hung = (f"{name} has a hung handler at offset {at}" for name, at in self._hung.items())
+        failing = (f"{name} keeps failing with {error}" for name, error in self._stuck.items())
+        if cause := next(hung, "") or next(failing, ""):
             self._problems[self] = str(ConsumerProblem(self._name, "stuck", cause))
         else:
             self._problems.pop(self, None)

@@ -1,7 +1,8 @@
 """Decide when the partitions of one consumer may run their transactions.
 
 A topic runs at most `concurrency` of them, which bounds the connections that an outage can occupy.
-All topics share as many `HandlerSlots`.
+All topics share as many `HandlerSlots`. Partitions take turns, and one whose attempt was slow and
+has failed lets the others catch up before it retries.
 """
 
 from __future__ import annotations
@@ -13,6 +14,12 @@ from typing import Any
 
 STALL_SECONDS = 1.0
 """Time after its handler has returned for which a transaction keeps other topics waiting."""
+TURN_SECONDS = 1.0
+"""Time after which a partition lets the others of its topic go before its next transaction."""
+MIN_BACKLOG_LOAD = 0.2
+"""The share of a turn that transactions take at least, while a partition has a backlog."""
+MAX_YIELD_FACTOR = 10
+"""Limits the wait of a retry to a multiple of its failed attempt, since another retry may hang."""
 
 
 class HandlerSlots:
@@ -20,18 +27,25 @@ class HandlerSlots:
 
     def __init__(self, size: int) -> None:
         self._slots = asyncio.Semaphore(size)
-        self._acquisitions = 0
+        self._size = size
+        self._busy_seconds = 0.0
+        self._slow_retries = 0
         self._running = 0
         self._drained: asyncio.Event | None = None
 
     @asynccontextmanager
-    async def hold(self) -> AsyncIterator[Callable[[], None]]:
-        """Hold a slot, and yield a function that releases it within `STALL_SECONDS`."""
+    async def hold(self, failed_seconds: float) -> AsyncIterator[Callable[[], None]]:
+        """Hold a slot, and yield a function that releases it within `STALL_SECONDS`.
+
+        `failed_seconds` is the duration of the previous attempt, or 0 if there was none.
+        """
         await self._slots.acquire()
         loop = asyncio.get_running_loop()
         if self._drained is not None:
             await loop.create_future()  # until the consumer is cancelled
-        self._acquisitions += 1
+        started = loop.time()
+        is_slow_retry = failed_seconds >= TURN_SECONDS
+        self._slow_retries += is_slow_retry
         self._running += 1
         timer: asyncio.TimerHandle | None = None
         is_held = True
@@ -52,16 +66,23 @@ class HandlerSlots:
             if timer is not None:
                 timer.cancel()
             release()
+            self._busy_seconds += loop.time() - started
+            self._slow_retries -= is_slow_retry
             self._running -= 1
             if self._drained is not None and not self._running:
                 self._drained.set()
 
-    async def wait_until_idle(self, seconds: float) -> None:
-        """Wait while other tasks keep using the slots, for at most `seconds`."""
-        for _ in range(int(seconds / STALL_SECONDS)):
-            before = self._acquisitions
-            await asyncio.sleep(STALL_SECONDS)
-            if self._acquisitions == before and not self._slots.locked():
+    async def yield_to_backlog(self, failed_seconds: float) -> None:
+        """Wait until the other partitions have caught up, or had as long as a failed attempt."""
+        turns = int(failed_seconds / TURN_SECONDS)
+        for _ in range(turns * MAX_YIELD_FACTOR):
+            before = self._busy_seconds
+            await asyncio.sleep(TURN_SECONDS)
+            if self._slow_retries >= self._size:
+                continue  # or two failing partitions would only yield to each other
+            turns -= 1
+            load = (self._busy_seconds - before) / TURN_SECONDS
+            if not turns or (load < MIN_BACKLOG_LOAD and not self._slots.locked()):
                 return
 
     async def drain(self) -> None:

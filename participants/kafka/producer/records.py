@@ -158,11 +158,16 @@ def validate_topic(topic: object) -> str:
     """Return a topic name that passes Kafka's `Topic.validate`, or raise `TransactionError`."""
     if not isinstance(topic, str):
         raise TransactionError(f"topic must be a str, not {_describe_type(topic)}")
-    if not _TOPIC_PATTERN.fullmatch(topic) or topic in (".", ".."):
+    if not is_topic_name(topic):
         raise TransactionError(
             f"topic is {topic!r:.300}: a name has 1 to 249 letters, digits, dots, '_' and '-'"
         )
     return topic
+
+
+def is_topic_name(name: str) -> bool:
+    """Return whether Kafka allows a topic of this name."""
+    return _TOPIC_PATTERN.fullmatch(name) is not None and name not in (".", "..")
 
 
 def validate_partition(partition: object) -> int:
