@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 
 import pytest
+from aiokafka import AIOKafkaProducer
 
 from tests.integration.howto import page
 from tests.integration.howto.saga_examples import run_command
@@ -24,12 +25,14 @@ from tests.support.servers.kafka_secured import (
     secured_broker,
 )
 from tests.support.servers.postgres import new_log, query
+from tests.support.servers.schema_registry import encode_order, schema_registry
 from tests.support.waiting import until
 
 TEXT = page.guide("kafka")
 SHOP, RELAY, ORDERED, SASL, PARTITIONER = page.blocks(TEXT, "python")
 [PREPARED] = page.blocks(page.guide("kafka-without-outbox"), "python")
-HANDLER, LIFESPAN = page.blocks(page.guide("consuming"), "python")
+HANDLER, AVRO, LIFESPAN = page.blocks(page.guide("consuming"), "python")
+[ASYNC_AVRO] = page.blocks((page.DOCS / "reference/consumers.md").read_text("utf-8"), "python")
 CREATE_TABLES, WORKER = page.blocks(page.guide("consuming"), "sh")[0].splitlines()
 OUTBOX_COMMANDS, ACLS = page.blocks(TEXT, "sh")
 CHECK, RECOVERY = page.blocks((page.DOCS / "operations/kafka.md").read_text("utf-8"), "sh")
@@ -88,6 +91,25 @@ async def test_order_is_sent_and_consumed(
         await shop["place"]("42")
         await until(lambda: query(second_database, ENTRIES) == [("42", 1)])
     assert await read_values(broker.bootstrap_servers, topic) == [b"42"]
+
+
+@pytest.mark.parametrize("handler", [AVRO, ASYNC_AVRO], ids=["def", "async"])
+async def test_avro_record_outlasts_registry_outage(
+    load_shop, second_database, broker, topic, tmp_path, monkeypatch, handler
+):
+    async with AIOKafkaProducer(bootstrap_servers=broker.bootstrap_servers) as producer:
+        for value in (encode_order("42"), encode_order("43", schema_id=2), encode_order("44")):
+            await producer.send_and_wait(topic, value, partition=0)
+    # The client's own retries, or further attempts, would hide a short outage.
+    handler = handler.replace('{"url"', '{"max.retries": 0, "url"').replace("=5", "=1")
+    with schema_registry(failures=[503, 500]) as url:
+        monkeypatch.setenv("REGISTRY_URL", url)
+        shop = load_shop(broker.bootstrap_servers, topic, OUTBOX, handler + LIFESPAN)
+        run_command(tmp_path, CREATE_TABLES)
+        async with shop["lifespan"](None):
+            await until(lambda: ("44", None) in query(second_database, ENTRIES))
+    assert sorted(query(second_database, ENTRIES)) == [("42", None), ("44", None)]
+    assert query(second_database, "SELECT record_offset FROM syncpoint_dead_letter") == [(1,)]
 
 
 async def test_handler_is_run_by_worker(load_shop, second_database, broker, topic, tmp_path):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from functools import partial
@@ -52,6 +53,7 @@ def events():
         (asynchronous, {"attempts": 1, "on_failure": synchronous}, "on_failure.*`async def`"),
         (asynchronous, {"on_deserialization_error": synchronous}, "same kind"),
         (asynchronous, {"blocking": True}, "is a coroutine function"),
+        (synchronous, {"retry_backoff": 5}, "attempts, use backoff"),
         (generator, {}, "is a generator"),
         (lambda self, record: None, {}, "only argument"),
         (None, {}, "must be a function"),
@@ -108,3 +110,31 @@ def test_testing_and_worker_import_without_aiokafka():
         "import syncpoint.testing, syncpoint._operations.cli.daemons"
     )
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        *(
+            ({"topics": topics}, "Patterns are not supported")
+            for topics in ("^a.*", re.compile("a"), "a,b", ["a", " b"], "a\n", "..", "a" * 250)
+        ),
+        *(({"backoff": each}, "seconds above 0") for each in (0, "5", True, 1e6, float("nan"))),
+        ({"value_deserializer": asynchronous}, "value_deserializer is asynchronous"),
+        ({"key_deserializer": AsyncCallable()}, "key_deserializer is asynchronous"),
+    ],
+)
+def test_decorator_and_consumer_reject_mistake(events, options, message):
+    arguments = {"topics": "orders", "group": "billing"} | options
+    with pytest.raises(ConfigurationError, match=message):
+        events.consumer(**arguments)(synchronous)
+    with pytest.raises(ConfigurationError, match=message):
+        Consumer(testing.coordinator(events), events, blocking=True, **arguments)
+
+
+def test_backoff_needs_a_consumer_that_retries(events):
+    with pytest.raises(ConfigurationError, match="set attempts"):
+        Consumer(testing.coordinator(events), events, "orders", "billing", backoff=5)
+    events.consumer("orders", "billing", backoff=5)(synchronous)
+    (declared,) = list_declared(testing.coordinator(events))
+    assert declared.consumer._backoff == 5
