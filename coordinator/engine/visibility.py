@@ -55,6 +55,8 @@ class VisibilityMonitor:
         self._commits: dict[TransactionId, _AwaitedCommit] = {}
         self._has_new_commit = asyncio.Event()
         self._listing: set[str] = set()
+        self._incident_gids: set[str] | None = None
+        """The branches that had an incident at the latest read, or None before the first."""
         self._recent_poll_at = 0.0
         self._full_poll_at = 0.0
         self._is_closed = False
@@ -183,11 +185,20 @@ class VisibilityMonitor:
             self._remove_branches(commit, commit.branches.keys() - uncommitted.keys())
         for completion in engine.unwritten_completions:
             self.note_completion(completion)
-        if overdue := [each for each in commits if each.branches and not self._is_recent(each)]:
-            reported = {incident.gid for incident in await engine.log.incidents()}
-            for commit in overdue:
-                lost = [each.id for each in commit.uncommitted if str(each.xid) in reported]
-                self._remove_branches(commit, lost)
+        if unfinished := [commit for commit in commits if commit.branches]:
+            await self._remove_reported_branches(unfinished)
+
+    async def _remove_reported_branches(self, commits: Collection[_AwaitedCommit]) -> None:
+        """Stop waiting for the branches that have an incident.
+
+        The incidents are remembered, because a caller that polls begins a new wait each time. That
+        is safe, since acknowledging an incident completes its branch.
+        """
+        if self._incident_gids is None or not all(map(self._is_recent, commits)):
+            self._incident_gids = {incident.gid for incident in await self._engine.log.incidents()}
+        for commit in commits:
+            lost = [each.id for each in commit.uncommitted if str(each.xid) in self._incident_gids]
+            self._remove_branches(commit, lost)
 
     # Asking a database. Each has its own task, so that one that hangs delays no other commit.
 

@@ -139,10 +139,34 @@ async def test_unreachable_log_proves_nothing(cluster, monkeypatch):
 
 async def test_incident_ends_wait(cluster):
     waiter = await cluster.start_waiting(await cluster.commit(cluster.ledger))
+    await report_incident(cluster)
+    assert await waiter == set()
+
+
+async def report_incident(cluster):
     (branch,) = await cluster.ledger.recover()
     kind = BranchOutcomeKind.HEURISTIC_ROLLBACK
     await cluster.engine.log.report(Incident(str(branch.xid), "ledger", kind, "restored", 0))
-    assert await waiter == set()
+
+
+@pytest.mark.parametrize("interval", [0.1, 2, 60])
+async def test_incident_releases_caller_that_polls(cluster, interval):
+    lost = await cluster.commit(cluster.ledger)
+    assert await cluster.engine.visibility.wait([lost], 0) == {lost}
+    await asyncio.sleep(interval)
+    await report_incident(cluster)
+    stalled = await cluster.commit(cluster.ledger)
+    results = []
+    for _ in range(25):
+        results.append(await cluster.engine.visibility.wait([lost, stalled], 0))
+        await asyncio.sleep(interval)
+    assert results[-5:] == [{stalled}] * 5
+
+
+async def test_incident_releases_first_wait_of_a_process(cluster):
+    lost = await cluster.commit(cluster.ledger)
+    await report_incident(cluster)
+    assert await cluster.engine.visibility.wait([lost], 0) == set()
 
 
 async def test_closing_fails_wait(cluster):
