@@ -360,6 +360,7 @@ class Relay:
     async def _choose_rows(self, connection: Any, rows_max: int) -> list[OutboxRow]:
         """Return the rows of the next round. Raises `_RowRejected` if one cannot be written."""
         rows = await self._fetch_next(connection, rows_max)
+        _reject_malformed(rows)
         size = sum(len(row.record.key or b"") + len(row.record.value or b"") for row in rows)
         is_partial = len(rows) < rows_max and size < MAX_BYTES
         if not rows or (is_partial and await self._lets_rows_collect(rows)):
@@ -453,6 +454,7 @@ class Relay:
 
     async def _resend_rows(self, rows: Sequence[OutboxRow]) -> None:
         """Send the rows of an unfinished batch, whose topics may have failed since it began."""
+        _reject_malformed(rows)
         health = await self._inspect(rows)
         await self._send_rows([self._route(row, health[row.topic]) for row in rows])
 
@@ -569,3 +571,9 @@ class _RowRejected(Exception):
         super().__init__(reason)
         self.suspects = suspects
         self.max_backoff = MAX_INSPECTION_BACKOFF if is_unavailable else MAX_ROW_BACKOFF
+
+
+def _reject_malformed(rows: Sequence[OutboxRow]) -> None:
+    for row in rows:
+        if row.problem:
+            raise _RowRejected([row], row.problem)

@@ -30,7 +30,7 @@ from syncpoint.coordinator.log.base import DecisionRecord, Log
 from syncpoint.coordinator.model import TransactionId, Xid
 from syncpoint.coordinator.runtime.log_setup import emit
 
-from ..outbox import SELECT_BY_ID, Outbox, OutboxRow, fetch_rows, parse_rows
+from ..outbox import CREATED_AT, SELECT_BY_ID, Outbox, OutboxRow, fetch_rows, parse_rows
 from ..outbox_insert import encode_transaction
 from ..outbox_table import SEQUENCE, TABLE
 
@@ -52,7 +52,7 @@ SELECT transaction::text::bigint, gid FROM pg_catalog.pg_prepared_xacts
 # A table without the column `prepared_before` gets the outer query's NULL.
 _FIRST_ROW = f"""
 SELECT entry.* FROM (SELECT NULL::bigint[] AS prepared_before) AS defaults, LATERAL (
-    SELECT (extract(epoch FROM created_at) * 1000000)::bigint AS created_us, prepared_before
+    SELECT (extract(epoch FROM {CREATED_AT}) * 1000000)::bigint AS created_us, prepared_before
       FROM {TABLE} WHERE participant = {{}} ORDER BY id LIMIT 1
 ) AS entry"""
 

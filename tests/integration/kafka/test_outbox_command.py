@@ -107,6 +107,24 @@ def test_outbox_status_counts_pending_rows_by_topic(
     assert re.search(r"a +1 +2 +36\d\d\.\d", output) and "3 rows; the oldest has waited" in output
 
 
+def test_outbox_status_names_malformed_row_and_fix(database, tmp_path, capsys):
+    config = write_config(tmp_path, create_outbox_table(database))
+    query(
+        database,
+        f"INSERT INTO {TABLE} (participant, topic, header_keys, created_at) VALUES "
+        "('events', 'a', NULL, 'infinity'), ('events', 'b', '{source}', '-infinity')",
+    )
+    assert outbox(config, "status", "events", "--json") == 0
+    healthy, blocked = json.loads(capsys.readouterr().out)["topics"]
+    assert "problem" not in healthy
+    assert "each key needs one value" in blocked["problem"]
+    assert outbox(config, "status", "events") == 0
+    assert capsys.readouterr().out.splitlines()[-1] == (
+        f"Row 2 cannot be published, and blocks topic b: {blocked['problem']}. "
+        f"Fix: update or delete that row of {TABLE}."
+    )
+
+
 async def test_outbox_status_names_awaited_commit(database, second_database, tmp_path, capsys):
     config = write_config(tmp_path, create_outbox_table(database))
     log = f"sqlite:///{tmp_path}/log.db"

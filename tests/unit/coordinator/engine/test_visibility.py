@@ -149,7 +149,7 @@ async def report_incident(cluster):
     await cluster.engine.log.report(Incident(str(branch.xid), "ledger", kind, "restored", 0))
 
 
-@pytest.mark.parametrize("interval", [0.1, 2, 60])
+@pytest.mark.parametrize("interval", [0.1, 2, 10])
 async def test_incident_releases_caller_that_polls(cluster, interval):
     lost = await cluster.commit(cluster.ledger)
     assert await cluster.engine.visibility.wait([lost], 0) == {lost}
