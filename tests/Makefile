@@ -11,7 +11,7 @@ help-all:
 # The parts of `make test-long`. The last six run tests again on other server versions.
 LONG_PARTS := models crash crash-asyncpg crash-psycopg2 crash-mariadb soak soak-kafka torture \
 	released previous-release conformance cancellation overlaps postgres orm programs kafka-requests consuming kafka \
-	operations other postgres-15 mysql crash-mysql etcd-current kafka-3.9 kafka-3.6
+	isolation operations other postgres-15 mysql crash-mysql etcd-current kafka-3.9 kafka-3.6
 
 ON_15 := $(addprefix tests/integration/postgres/,barriers diagnostics/test_postgres_preflight.py \
 	orm/test_session_failures.py transaction/test_coordinator.py transaction/test_limiter_on_servers.py \
@@ -30,7 +30,7 @@ long-%:
 	@$(PYTEST) --suite=$*
 
 # Each torture starts a cluster and many clients, which leave no core idle.
-long-torture long-soak-kafka: PARALLEL = logical
+long-torture long-soak-kafka long-isolation: PARALLEL = logical
 
 # RELEASE=0.4.0 selects an earlier release than the latest, and TESTS=tests/unit some of its tests.
 long-previous-release:

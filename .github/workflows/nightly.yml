@@ -38,6 +38,7 @@ jobs:
           - kafka-requests
           - consuming
           - kafka
+          - isolation
           - operations
           - other
           - postgres-15

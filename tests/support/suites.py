@@ -81,6 +81,7 @@ MAIN = (
     "integration/tasks/test_table.py::test_sample",
     "integration/visibility/test_successors.py::test_successors_see_their_rows*stuck",
     # Kafka
+    "integration/isolation/",
     "integration/kafka/consuming/test_position_rows.py",
     "integration/kafka/test_consumer.py",
     "integration/kafka/test_modes.py",
@@ -209,6 +210,7 @@ LONG_PARTS = {
     "released": ("released/",),
     "conformance": ("integration/conformance/",),
     "cancellation": ("integration/cancellation/",),
+    "isolation": ("integration/isolation/",),
     "overlaps": ("integration/overlaps/",),
     "postgres": ("integration/postgres/",),
     "orm": ("integration/differential/", "integration/django/", "integration/orm/"),
