@@ -58,6 +58,14 @@ class Deployment:
 
     async def start(self, partitions: int = 2, **options: object) -> None:
         """Start the worker, and check that every column works without a fault."""
+        await self.start_idle(partitions, **options)
+        self.worker.call("spawn", "consume")
+        for column in COLUMNS:
+            await self._submit(column, 1)
+        await until(lambda: not any(map(self._count_pending, COLUMNS)))
+
+    async def start_idle(self, partitions: int = 2, **options: object) -> None:
+        """Start the worker without its consumers and its relay."""
         servers = self.brokers.bootstrap_servers
         topics = [new_topic(self.brokers, count) for count in (partitions, 1, 1)]
         self.options = application.Options(self.shop, servers, *topics, **options)
@@ -69,10 +77,6 @@ class Deployment:
         self._producer = AIOKafkaProducer(bootstrap_servers=servers)
         await self.stack.enter_async_context(self._producer)
         self.worker = self.start_process()
-        self.worker.call("spawn", "consume")
-        for column in COLUMNS:
-            await self._submit(column, 1)
-        await until(lambda: not any(map(self._count_pending, COLUMNS)))
 
     def start_process(self, **changes: object) -> Process:
         options = json.dumps(asdict(replace(self.options, **changes)))

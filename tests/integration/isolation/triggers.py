@@ -42,6 +42,15 @@ async def hung_steps(name: str, shop: Deployment) -> None:
     await shop.measure()
 
 
+async def hung_steps_before_other_work(shop: Deployment) -> None:
+    """They ran alone and took every slot, so the columns begin at the steps' first deadline."""
+    await shop.start_idle()
+    shop.worker.call("start", "bill", "hung transaction", 300)
+    await until(lambda: shop.count_attempts("hung transaction") >= 20)
+    shop.worker.call("spawn", "consume")
+    await shop.measure()
+
+
 async def hung_handler_and_rebalance(shop: Deployment) -> None:
     handler = {"blocking": True, "concurrency": 4, "timeout": 5, "session_timeout_ms": 6000}
     await shop.start(handler=handler)
@@ -133,6 +142,19 @@ async def database_down(shop: Deployment) -> None:
     await shop.expect("own work", lambda: shop.count_done("reservation") >= 102)
 
 
+async def database_silent(shop: Deployment) -> None:
+    """Sagas and a partition wait for a server that has stopped without closing its connections."""
+    await shop.start(stock=shop.stock, handler={"concurrency": 2})
+    shop.worker.call("request", "reservation", 20)
+    shop.stock_server.pause()
+    shop.stack.callback(shop.stock_server.resume)
+    shop.worker.call("start", "bill", "reservation", 300)
+    await shop.produce("reservation")
+    await until(lambda: shop.count_attempts("reservation") >= 24)
+    await shop.measure()
+    assert shop.count_done("reservation") == 20
+
+
 async def registry_unavailable(shop: Deployment) -> None:
     is_back = threading.Event()
 
@@ -173,6 +195,7 @@ TRIGGERS = {
     "record_backlog": record_backlog,
     "hung_steps": partial(hung_steps, "hung step"),
     "hung_transactional_steps": partial(hung_steps, "hung transaction"),
+    "hung_steps_before_other_work": hung_steps_before_other_work,
     "hung_handler_and_rebalance": hung_handler_and_rebalance,
     "record_times_out": record_times_out,
     "empty_saga_id": partial(invalid_record, "empty saga id"),
@@ -182,6 +205,7 @@ TRIGGERS = {
     "malformed_row": malformed_row,
     "blocked_topic": blocked_topic,
     "database_down": database_down,
+    "database_silent": database_silent,
     "registry_unavailable": registry_unavailable,
     "grpc_service_down": grpc_service_down,
 }
