@@ -12,6 +12,7 @@ from tests.integration.isolation.deployment import Deployment
 from tests.support.closed_port import CLOSED_PORT
 from tests.support.participants.kafka.outbox import TABLE
 from tests.support.servers.postgres import gids, query
+from tests.support.servers.signals import stopped
 from tests.support.waiting import until
 
 DEAD_LETTERS = "syncpoint_dead_letter"
@@ -146,8 +147,7 @@ async def database_silent(shop: Deployment) -> None:
     """Sagas and a partition wait for a server that has stopped without closing its connections."""
     await shop.start(stock=shop.stock, handler={"concurrency": 2})
     shop.worker.call("request", "reservation", 20)
-    shop.stock_server.pause()
-    shop.stack.callback(shop.stock_server.resume)
+    shop.stack.enter_context(stopped(shop.stock_server))
     shop.worker.call("start", "bill", "reservation", 300)
     await shop.produce("reservation")
     await until(lambda: shop.count_attempts("reservation") >= 24)
