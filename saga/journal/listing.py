@@ -20,7 +20,7 @@ import msgspec
 from msgspec.msgpack import encode
 from msgspec.structs import astuple, replace
 
-from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable, TransactionError
+from syncpoint.coordinator.errors import LogUnavailable, TransactionError, invalid_data_error
 from syncpoint.coordinator.log.journal import ID_LIMIT, Journal, RunSearch, SagaRun, id_to_number
 from syncpoint.coordinator.model import RunId, TransactionId, id_time_ms, parse_transaction_id
 from syncpoint.coordinator.runtime.log_setup import emit
@@ -72,13 +72,13 @@ def parse_time(name: str, value: TimeBound, now_ms: int) -> int:
     elif isinstance(value, datetime):
         at_ms = 0 if value.year < 1970 else min(value, _latest(value)).timestamp() * 1000
     elif isinstance(value, str) and _DATE_WITH_OFFSET.match(value):
-        raise ConfigurationError(
+        raise invalid_data_error(
             f"{name} is {value!r:.80}: an offset needs a time, such as 2026-03-01T00:00+02:00"
         )
     elif isinstance(value, str | date):
         at_ms = _parse_text(" ".join(str(value).lower().split()), now_ms)
     if at_ms is None:
-        raise ConfigurationError(
+        raise invalid_data_error(
             f"{name} is {value!r:.80}: give an age such as 30m, 2h or 7d, or a time in UTC such as "
             "2026-03-01 or 2026-03-01T14:30"
         )
@@ -202,10 +202,10 @@ def select_sagas(
         for name, value in (("since", since), ("until", until))
     )
     if since_ms is not None and until_ms is not None and since_ms > until_ms:
-        raise ConfigurationError(f"since ({since}) is later than until ({until}): swap them")
+        raise invalid_data_error(f"since ({since}) is later than until ({until}): swap them")
     parsed_state = parse_state(state)
     if ": " in _check_text("error", error):
-        raise ConfigurationError("error includes a message: give only its class, such as KeyError")
+        raise invalid_data_error("error includes a message: give only its class, such as KeyError")
     failure = {"step": step, "error": error, "operation": operation}
     if type(containing) is int:
         containing = str(containing)
@@ -231,14 +231,14 @@ def parse_state(text: str | None, name: str = "state") -> str:
     words = text.lower().replace("_", " ").split()
     if text.strip() and "-".join(words) not in _STATES:
         given = f"{name} {text}" if name.startswith("--") else f"{name} is {text!r:.80}"
-        raise ConfigurationError(f"{given}: use one of {', '.join(_STATES)}")
+        raise invalid_data_error(f"{given}: use one of {', '.join(_STATES)}")
     return _STATES.get("-".join(words), "")
 
 
 def _parse_activity(text: str | None) -> str:
     activity = _check_text("activity", text).strip().lower()
     if activity and activity not in ACTIVITIES:
-        raise ConfigurationError(f"activity is {text!r:.80}: use one of {', '.join(ACTIVITIES)}")
+        raise invalid_data_error(f"activity is {text!r:.80}: use one of {', '.join(ACTIVITIES)}")
     return activity
 
 
@@ -249,7 +249,7 @@ def _check_text(name: str, value: object) -> str:
             return str(text)
     except UnicodeEncodeError:  # a lone surrogate
         pass
-    raise ConfigurationError(
+    raise invalid_data_error(
         f"{name} is {value!r:.80}: give valid text of up to {MAX_FILTER_BYTES} bytes"
     )
 
@@ -275,7 +275,7 @@ def parse_cursor(after: str | None) -> RunId | None:
     try:
         return RunId(parse_transaction_id(after)) if after else None
     except ValueError as error:
-        raise ConfigurationError(
+        raise invalid_data_error(
             f"after is {after!r:.80}: give the run id of the last saga of the previous page"
         ) from error
 

@@ -146,7 +146,7 @@ class HandlerRunner:
         for field, deserialize in self._deserializers.items():
             try:
                 value = deserialize(getattr(record, field))
-                if not self.blocking and inspect.isawaitable(value):
+                if not self.blocking and inspect.iscoroutine(value):
                     value = await value
             except Exception as error:
                 error.add_note(

@@ -126,6 +126,8 @@ async def test_invalid_ids_and_keys_become_dead_letters(orders):
         lambda: ship.with_id(None).start(),
         lambda: ship.at(datetime.fromisoformat("2030-01-01")).start(),
         lambda: sagas.enqueue(""),
+        lambda: sagas.list(prefix=7),
+        lambda: sagas.list(since="soon"),
         lambda: sagas.send("", "paid"),
         lambda: sagas.send("order", ""),
         lambda: sagas.send("order", "paid", key=""),
@@ -162,6 +164,17 @@ async def test_async_deserializers_are_awaited(orders, service):
     async with service.running(note, on_deserialization_error=note, **options):
         await until(lambda: len(seen) >= 3)
     assert seen == [ZeroDivisionError, (3, 12), (3, 6)]
+
+
+async def test_task_of_a_synchronous_deserializer_is_left_to_the_handler(orders, service):
+    async def handle(record):
+        raise LookupError(await record.value)
+
+    await orders.produce([4])
+    with pytest.raises(LookupError, match=r"^3"):
+        await service.run_until_error(
+            handle, value_deserializer=lambda data: asyncio.create_task(invert(data))
+        )
 
 
 async def test_async_deserializer_of_synchronous_handler_skips_no_record(orders, service):
