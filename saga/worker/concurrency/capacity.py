@@ -34,6 +34,8 @@ class SagaCapacity:
         self._holders: dict[RunId, str] = {}
         """The saga function of each holder."""
         self._held = Counter[str]()
+        self.releases = 0
+        """The number of slots that have been returned."""
         self._direct: set[RunId] = set()
         """Holders that were started directly. Nothing bounds them, so they could starve a queue."""
         self._loans = SlotLoans()
@@ -96,6 +98,7 @@ class SagaCapacity:
         """Give up the saga's slot or its place in the queue, if it has either."""
         if run in self._holders:
             self._held[self._holders.pop(run)] -= 1
+            self.releases += 1
         self._direct.discard(run)
         self._loans.on_release(run)
         self._dequeue(run)

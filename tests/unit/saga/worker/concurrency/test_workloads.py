@@ -6,6 +6,7 @@ import asyncio
 import threading
 from collections import Counter
 from contextlib import suppress
+from datetime import timedelta
 
 import pytest
 
@@ -24,11 +25,11 @@ class Database(Memory):
 
 
 class Process:
-    def __init__(self, pool_size=POOL_SIZE, **settings):
+    def __init__(self, pool_size=POOL_SIZE, log="memory:", **settings):
         self.database = Database("shop")
         self.database.at_once = pool_size
         self.coordinator = Coordinator(
-            "memory:",
+            log,
             cluster="shop",
             participants=[self.database],
             settings=Settings(drain_timeout=0.1, **settings),
@@ -140,6 +141,69 @@ async def test_enqueued_sagas_pass_another_functions_backlog_within_the_bound():
             await handle.result()
         assert process.done["bill"] < 100
         assert process.peak == 10
+
+
+async def test_enqueued_saga_passes_the_backlogs_of_two_functions():
+    process = Process(100, saga_concurrency=10)
+    async with process.coordinator:
+        await process.enqueue("bill", 150, 1)
+        await process.enqueue("mail", 30, 0)
+        (handle,) = await process.enqueue("ship", 1, 0)
+        await handle.result()
+        assert process.done["bill"] < 100
+
+
+@pytest.mark.parametrize(("ahead", "passes"), [(3600, False), (3, True)])
+async def test_enqueued_saga_passes_urgent_ones_only_after_their_head_start(ahead, passes):
+    process = Process(100, saga_concurrency=10)
+    urgent = process.declare("bill", 1).ahead(timedelta(seconds=ahead))
+    async with process.coordinator:
+        for _ in range(150):
+            await urgent.enqueue()
+        (handle,) = await process.enqueue("ship", 1, 0)
+        await handle.result()
+        assert (process.done["bill"] < 140) == passes
+
+
+async def test_worker_whose_sagas_hang_leaves_queued_sagas_to_a_busy_worker():
+    hung, busy = (Process(100, "memory:hung-worker", saga_concurrency=10) for _ in range(2))
+    report = hung.declare("report", 3600)
+    hung.declare("ship", 1)
+    busy.declare("report", 3600)
+    ship = busy.declare("ship", 1)
+    async with hung.coordinator:
+        for _ in range(10):
+            await report.enqueue()
+        await until(lambda: hung.running["report"] == 10)
+        async with busy.coordinator:
+            await asyncio.sleep(3)
+            for _ in range(80):
+                await ship.enqueue()
+            await asyncio.sleep(20)
+            assert busy.done["ship"] == 80
+
+
+async def test_nested_transaction_does_not_wait_for_the_reserve():
+    process = Process(4)
+    holders = asyncio.Barrier(3)
+
+    @process.coordinator.transactional(propagation="not_supported")
+    async def audit():
+        await process.transact("audit")
+
+    @process.sagas.step(harmless=True, transactional=True)
+    async def book() -> None:
+        await process.transact("book")
+        await holders.wait()
+        await audit()
+
+    @process.sagas.saga
+    async def bill() -> None:
+        await book()
+
+    async with process.coordinator, asyncio.timeout(5):
+        await process.transact("request")
+        await asyncio.gather(bill(), bill(), bill())
 
 
 async def test_enqueued_sagas_pass_hung_sagas_that_fill_the_worker():
