@@ -49,6 +49,7 @@ async def hung_steps_before_other_work(shop: Deployment) -> None:
     shop.worker.call("start", "bill", "hung transaction", 300)
     await until(lambda: shop.count_attempts("hung transaction") >= 20)
     shop.worker.call("spawn", "consume")
+    await until(lambda: shop.count_attempts("hung transaction") > 20, timeout=120)
     await shop.measure()
 
 
