@@ -104,6 +104,14 @@ def get_trace_headers(driver: TransactionDriver) -> dict[str, str]:
     return headers
 
 
+def get_current_headers() -> dict[str, str]:
+    """Return the headers that continue the caller's own span, outside a global transaction."""
+    headers: dict[str, str] = {}
+    if _tracer is not None:
+        _api[1].inject(headers)
+    return headers
+
+
 def trace_record(group: str, record: Any) -> AbstractContextManager[None]:
     """Return a context manager whose span continues the trace of a consumed Kafka record."""
     return _NO_SPAN if _tracer is None else _process_span(group, record)

@@ -220,12 +220,13 @@ def ensure_no_snapshot(operation: str) -> None:
         )
 
 
-def required(verb: str, *, blocking: bool) -> GlobalTransaction:
+def required(verb: str, *, blocking: bool, hint: str = "") -> GlobalTransaction:
     """Return the current transaction, for a participant method that needs one.
 
     Args:
         verb: The name of the method, for error messages.
         blocking: True if the method belongs to the synchronous API.
+        hint: Text to append to the error if there is no transaction.
 
     Raises:
         TransactionError: There is no transaction, it has aborted, it was started through the other
@@ -247,7 +248,7 @@ def required(verb: str, *, blocking: bool) -> GlobalTransaction:
             )
         raise TransactionError(
             f"{verb} was called outside a transaction: call it in a function decorated with "
-            f"@coordinator.transactional, or inside `{within}.transaction()`"
+            f"@coordinator.transactional, or inside `{within}.transaction()`{hint}"
         )
     if transaction._has_failed:
         tasks.reject_remaining_work(transaction)
@@ -255,9 +256,9 @@ def required(verb: str, *, blocking: bool) -> GlobalTransaction:
     return transaction
 
 
-def required_for_write(verb: str, *, blocking: bool) -> GlobalTransaction:
+def required_for_write(verb: str, *, blocking: bool, hint: str = "") -> GlobalTransaction:
     """Like `required`, for a method that writes."""
-    transaction = required(verb, blocking=blocking)
+    transaction = required(verb, blocking=blocking, hint=hint)
     if not transaction.is_left and get_write_tracker() is not None:
         tasks.record_write(transaction)
     return transaction

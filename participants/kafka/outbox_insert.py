@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 from zlib import crc32
 
@@ -10,6 +10,9 @@ from syncpoint.coordinator.model import TransactionId, id_time_ms
 
 from .outbox_table import TABLE
 from .producer.records import KafkaRecord
+
+MAX_ROWS_PER_INSERT = 500
+"""asyncpg allows 32,767 parameters per statement, and a row has five."""
 
 _COLUMNS = "participant, topic, partition, key, value, header_keys, header_values, timestamp_ms"
 _RECORD = "(%s::bytea, %s::bytea, %s::text[], %s::bytea[], %s::bigint)"
@@ -44,6 +47,12 @@ def build_insert(
         values = [value for _, value in record.headers] or None
         parameters += (record.key, record.value, keys, values, record.timestamp_ms)
     return statement, parameters
+
+
+def split_records(records: list[KafkaRecord]) -> Iterator[list[KafkaRecord]]:
+    """Yield the records of each statement."""
+    for start in range(0, len(records), MAX_ROWS_PER_INSERT):
+        yield records[start : start + MAX_ROWS_PER_INSERT]
 
 
 def encode_transaction(transaction: TransactionId) -> int:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
+from syncpoint.coordinator.tracing import get_current_headers
 from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.coordinator.transaction.remote import trace_headers
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
@@ -139,10 +140,13 @@ def validate_record(
 
 
 def add_trace_headers(headers: Headers | None) -> Headers | None:
-    """Return the headers with the current transaction's trace context, unless they have one."""
+    """Return the headers with the current trace context, unless they have one."""
     transaction = active_transaction()
-    # The transactions of the conformance suite have no trace.
-    if not isinstance(transaction, GlobalTransaction) or not (trace := trace_headers(transaction)):
+    if isinstance(transaction, GlobalTransaction):
+        trace = trace_headers(transaction)
+    else:
+        trace = get_current_headers()
+    if not trace:
         return headers
     try:
         given = _validate_headers(headers)

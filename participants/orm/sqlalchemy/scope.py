@@ -198,19 +198,9 @@ class Scope:
         if self._searches_to_skip > 0:
             self._searches_to_skip -= 1
             return None
-        examined = len(self.sessions)
-        for guard in self.sessions:
-            session = guard.session
-            if sqlalchemy_compat.is_flushing(session):  # objects stay dirty after their UPDATE
-                continue
-            with suppress(Exception):  # another thread may change it, or a comparison may fail
-                dirty = session.dirty
-                examined += len(dirty)
-                is_updated = partial(session.is_modified, include_collections=False)
-                for changed in chain(session.deleted, filter(is_updated, dirty)):
-                    return type(changed).__name__
-        self._searches_to_skip = examined // OBJECTS_PER_SEARCH
-        return None
+        sessions = [guard.session for guard in self.sessions]
+        model, self._searches_to_skip = search_unflushed_update(sessions)
+        return model
 
     def ensure_not_ended(self) -> None:
         """Raise `TransactionError` if nothing would restore an object that is enlisted now."""
@@ -447,6 +437,21 @@ class SessionOver(TransactionError, InvalidRequestError):
 def _classify(uncommitted: Any) -> Ending:
     has_voted = uncommitted._hooks.is_called and uncommitted._has_voted
     return Ending.VOTED if has_voted and not uncommitted._has_failed else Ending.ABORTED
+
+
+def search_unflushed_update(sessions: list[Any]) -> tuple[str | None, int]:
+    """Return the result of `Scope.find_unflushed_update`, and the number of searches to skip."""
+    examined = len(sessions)
+    for session in sessions:
+        if sqlalchemy_compat.is_flushing(session):  # objects stay dirty after their UPDATE
+            continue
+        with suppress(Exception):  # another thread may change it, or a comparison may fail
+            dirty = session.dirty
+            examined += len(dirty)
+            is_updated = partial(session.is_modified, include_collections=False)
+            for changed in chain(session.deleted, filter(is_updated, dirty)):
+                return type(changed).__name__, 0
+    return None, examined // OBJECTS_PER_SEARCH
 
 
 def find_guard(target: object, transaction: Transaction) -> Any:

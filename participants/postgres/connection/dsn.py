@@ -44,7 +44,7 @@ class PostgresDSN:
             options.get("host") or options.get("hostaddr") or os.environ.get("PGHOST", "")
         )
         self._port = str(options.get("port") or os.environ.get("PGPORT", "5432"))
-        self._database = str(options.get("dbname") or os.environ.get("PGDATABASE", ""))
+        self.database = str(options.get("dbname") or os.environ.get("PGDATABASE", ""))
 
     @property
     def address(self) -> tuple[str, str]:
@@ -68,7 +68,7 @@ class PostgresDSN:
     def __str__(self) -> str:
         servers = list_servers({"host": self._host, "port": self._port})
         addresses = ",".join(f"{host or 'local'}:{port or 5432}" for host, port in servers)
-        return f"{addresses}/{self._database}" if self._database else addresses
+        return f"{addresses}/{self.database}" if self.database else addresses
 
     def __repr__(self) -> str:
         return f"<Location {self}>"

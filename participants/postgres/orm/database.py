@@ -120,6 +120,7 @@ class PostgresDatabase:
     ) -> None:
         self.participant: Any = participant
         self._name = participant.name
+        self._factory = factory
         self._get_manager = participant._require_open
         self.engine: Any = getattr(factory.engine, "sync_engine", factory.engine)
         self._sqlalchemy: SQLAlchemyIntegration | None = None
@@ -525,6 +526,18 @@ class PostgresDatabase:
         return entry
 
     # Statements of other participants, such as the rows of an outbox.
+
+    @property
+    def dbname(self) -> str:
+        """The name of the database in the participant's address, which may be empty."""
+        return self._factory.dsn.database
+
+    def runs_on(self, transaction: GlobalTransaction, raw: object) -> bool:
+        """Return True if the statements of a driver's connection are in the branch."""
+        entry = self._get_manager().find_open(transaction)
+        if entry is None:
+            return False
+        return raw is entry.managed or raw is self.find_connection(transaction)
 
     async def executor(self) -> Any:
         """Return an object whose `execute(statement, parameters)` runs in the current branch."""

@@ -96,7 +96,7 @@ async def _replace_codecs(connection):
         )
 
 
-def _replace_psycopg2_adapters():
+def replace_psycopg2_adapters():
     keys = [(cls, extensions.ISQLQuote) for cls in (bytes, int, list)]
     return patch.dict(extensions.adapters, dict.fromkeys(keys, lambda _: extensions.AsIs("'7'")))
 
@@ -137,20 +137,20 @@ async def open_sender(kind, url, servers, mode="outbox", *, has_codecs=False, **
     """Yield a `Sender` of one of `KINDS`. The options are those of the driver's `connect`."""
     async with AsyncExitStack() as stack:
         if has_codecs:
-            stack.enter_context(_replace_psycopg2_adapters())
+            stack.enter_context(replace_psycopg2_adapters())
         if kind.endswith("engine"):
-            engine = _create_engine(stack, kind, url, has_codecs, options)
+            engine = open_engine(stack, kind, url, has_codecs, options)
             database = PostgreSQL("ledger", engine, auto_enlist="strict")
             connection = None
         else:
             database = PostgreSQL("ledger", url)
-            connection = await _connect(stack, kind, url, has_codecs, options)
+            connection = await connect(stack, kind, url, has_codecs, options)
         sender = Sender(database, servers, mode, is_async="-async" in kind, connection=connection)
         async with sender.coordinator:
             yield sender
 
 
-def _create_engine(stack, kind, url, has_codecs, options):
+def open_engine(stack, kind, url, has_codecs, options):
     driver = kind.partition("-")[0]
     if "-async" in kind:
         engine = create_async_engine(sqlalchemy_url(url, driver), connect_args=options)
@@ -170,7 +170,7 @@ def _create_engine(stack, kind, url, has_codecs, options):
     return engine
 
 
-async def _connect(stack, kind, url, has_codecs, options):
+async def connect(stack, kind, url, has_codecs, options):
     if kind == "asyncpg-async":
         init = _replace_codecs if has_codecs else None
         pool = asyncpg.create_pool(url, min_size=1, max_size=1, init=init, **options)

@@ -1,0 +1,230 @@
+"""Run the outbox's INSERT on a connection of Django, psycopg, psycopg2 or asyncpg.
+
+The statement goes through the object's public methods, so its tracers, its tenant and its settings
+for a pooler apply. Values are parameters, which keeps them out of traces and query logs.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+import psycopg
+from psycopg.pq import TransactionStatus
+
+from syncpoint.coordinator.errors import ConfigurationError, TransactionError
+from syncpoint.coordinator.transaction.transaction import GlobalTransaction
+
+from ...orm.interface import get_django_alias, unwrap_proxy
+from ...postgres.participant import PostgreSQL
+from ...postgres.sql.parameters import Parameter, bind_parameters
+
+if TYPE_CHECKING:
+    from ..outbox import Outbox
+
+Insert = tuple[str, Sequence[Parameter]]
+
+_RAW_CURSORS = (psycopg.RawCursor, psycopg.AsyncRawCursor)
+
+
+class CallerConnection(ABC):
+    """The argument `connection` of one call.
+
+    On a synchronous object the methods block and do not suspend, as `run_blocking` requires.
+    """
+
+    is_async = False
+    runs_in_greenlet = False
+    """True for the synchronous object that SQLAlchemy gives to an async engine's listeners."""
+
+    def __init__(self, given: Any, outbox: Outbox) -> None:
+        self._given = given
+        self._outbox = outbox
+
+    async def find_participant(self, transaction: GlobalTransaction) -> Any:
+        """Return the participant in whose branch the object's next statement would run, or None."""
+        return find_branch_owner(transaction, self._given)
+
+    @abstractmethod
+    async def require_transaction(self) -> None:
+        """Raise `TransactionError` if a statement would commit on its own."""
+
+    @abstractmethod
+    async def execute(self, insert: Insert) -> None:
+        """Run a statement, after `require_transaction`."""
+
+    def get_database_name(self) -> str | None:
+        """Return the database that the object names, if it is known without a query."""
+        return None
+
+    def find_unflushed_update(self) -> tuple[str | None, int]:
+        """Return a model with an unflushed update, and the number of searches to skip."""
+        return None, 0
+
+    def _autocommit_error(self, problem: str, fix: str) -> TransactionError:
+        return TransactionError(
+            f"{self._outbox.name}: connection {problem}, so the record would commit without the "
+            f"rows that it describes. Fix: {fix}"
+        )
+
+    def _vendor_error(self, vendor: str) -> ConfigurationError:
+        return ConfigurationError(
+            f"{self._outbox.name}: connection uses {vendor}, but the outbox needs PostgreSQL with "
+            f"psycopg, psycopg2 or asyncpg. Fix: pass a connection to {self._outbox.database_name}"
+        )
+
+
+class DjangoCaller(CallerConnection):
+    """`django.db.connection`, or an item of `django.db.connections`."""
+
+    def __init__(self, given: Any, outbox: Outbox) -> None:
+        super().__init__(given, outbox)
+        if given.vendor != "postgresql":
+            raise self._vendor_error(given.vendor)
+        database = outbox.find_database()
+        self._outbox_alias = database and get_django_alias(database)
+        if self._outbox_alias not in (None, given.alias):
+            self._require_same_address(str(self._outbox_alias))
+
+    def _require_same_address(self, alias: str) -> None:
+        from django.db import connections
+
+        expected = connections[alias].settings_dict
+        if any(self._given.settings_dict[key] != expected[key] for key in ("HOST", "PORT", "NAME")):
+            raise ConfigurationError(
+                f"{self._outbox.name}: connection has the alias {self._given.alias!r}, but the "
+                f"outbox is in {alias!r}, so no relay would publish the record. Fix: pass "
+                f"connections[{alias!r}], or use a global transaction for both databases"
+            )
+
+    async def find_participant(self, transaction: GlobalTransaction) -> Any:
+        for participant in transaction._engine.configured:
+            if get_django_alias(participant) == self._given.alias:
+                return participant
+        return find_branch_owner(transaction, self._given.connection)
+
+    async def require_transaction(self) -> None:
+        connection = self._given
+        if not connection.in_atomic_block and connection.get_autocommit():
+            using = "" if connection.alias == "default" else f"using={connection.alias!r}"
+            fix = (
+                f"write the rows and send the record inside `with transaction.atomic({using})`. "
+                "For a signal receiver, put that block around the call of save()"
+            )
+            raise self._autocommit_error("is outside atomic()", fix)
+
+    async def execute(self, insert: Insert) -> None:
+        from django.db.transaction import mark_for_rollback_on_error
+
+        connection = self._given
+        # As after a failed save(), a block that catches the error must not run `on_commit` hooks.
+        with mark_for_rollback_on_error(connection.alias), connection.cursor() as cursor:
+            cursor.execute(*bind_binary(insert, connection.Database))
+
+    def get_database_name(self) -> str | None:
+        return None if self._outbox_alias else self._given.settings_dict["NAME"]
+
+
+class _LibpqCaller(CallerConnection):
+    _fix: str
+
+    async def require_transaction(self) -> None:
+        connection = self._given
+        if not connection.autocommit:
+            return
+        if connection.info.transaction_status == TransactionStatus.ACTIVE:
+            await self._wait_for_results()
+        if connection.info.transaction_status == TransactionStatus.IDLE:
+            raise self._autocommit_error("is in autocommit mode", self._fix)
+
+    async def _wait_for_results(self) -> None:
+        """Wait for earlier statements, during which libpq does not report the transaction."""
+        with self._given.cursor() as cursor:
+            cursor.execute("SELECT")
+
+    def get_database_name(self) -> str | None:
+        return None if self._given.closed else self._given.info.dbname
+
+
+class Psycopg2Caller(_LibpqCaller):
+    """A connection of psycopg2."""
+
+    _fix = "set connection.autocommit = False, and commit after the rows and the record"
+
+    async def execute(self, insert: Insert) -> None:
+        import psycopg2
+
+        with self._given.cursor() as cursor:
+            cursor.execute(*bind_binary(insert, psycopg2))
+
+
+class PsycopgCaller(_LibpqCaller):
+    """A `psycopg.Connection`."""
+
+    _fix = "write the rows and send the record inside `with connection.transaction()`"
+
+    async def _wait_for_results(self) -> None:
+        if not self._given.pgconn.pipeline_status:
+            return await super()._wait_for_results()
+        with self._given.pipeline():  # a nested block synchronizes the pipeline
+            return None
+
+    async def execute(self, insert: Insert) -> None:
+        with self._given.cursor() as cursor:
+            cursor.execute(*bind_binary(insert, psycopg, isinstance(cursor, _RAW_CURSORS)))
+
+
+class AsyncPsycopgCaller(_LibpqCaller):
+    """A `psycopg.AsyncConnection`."""
+
+    is_async = True
+    _fix = "write the rows and send the record inside `async with connection.transaction()`"
+
+    async def _wait_for_results(self) -> None:
+        if self._given.pgconn.pipeline_status:
+            async with self._given.pipeline():  # a nested block synchronizes the pipeline
+                return
+        await self._given.execute("SELECT")
+
+    async def execute(self, insert: Insert) -> None:
+        async with self._given.cursor() as cursor:
+            await cursor.execute(*bind_binary(insert, psycopg, isinstance(cursor, _RAW_CURSORS)))
+
+
+class AsyncpgCaller(CallerConnection):
+    """A connection of asyncpg, also one that was acquired from a pool."""
+
+    is_async = True
+
+    async def require_transaction(self) -> None:
+        if not self._given.is_in_transaction():
+            fix = "write the rows and send the record inside `async with connection.transaction()`"
+            raise self._autocommit_error("is outside a transaction", fix)
+
+    async def execute(self, insert: Insert) -> None:
+        statement, values = bind_hexadecimal(insert)
+        await self._given.execute(statement, *values)
+
+
+def find_branch_owner(transaction: GlobalTransaction, connection: Any) -> PostgreSQL | None:
+    """Return the participant whose branch runs on a driver's connection, or None."""
+    if (raw := unwrap_proxy(connection)) is not None:
+        for each in transaction._engine.participants.values():
+            if isinstance(each, PostgreSQL) and each._outbox_drivers.runs_on(transaction, raw):
+                return each
+    return None
+
+
+def bind_binary(
+    insert: Insert, driver: Any, is_numbered: bool = False
+) -> tuple[str, tuple[Any, ...]]:
+    """Bind with the driver's `Binary`, to which no application's adapter for `bytes` applies."""
+    statement, values = bind_parameters(*insert, "${}" if is_numbered else "%s")
+    return statement, tuple(map(driver.Binary, values))
+
+
+def bind_hexadecimal(insert: Insert) -> tuple[str, tuple[str, ...]]:
+    """Bind for asyncpg, whose public methods would apply an application's codec for `bytea`."""
+    statement, values = bind_parameters(*insert, "decode(${}::varchar, 'hex')")
+    return statement, tuple(map(bytes.hex, values))

@@ -1,0 +1,136 @@
+"""Run the outbox's INSERT on a session or connection of SQLAlchemy. Imported on demand."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from sqlalchemy import Connection, Engine, table
+from sqlalchemy.exc import UnboundExecutionError
+from sqlalchemy.orm import Session, scoped_session
+
+from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.coordinator.transaction.transaction import GlobalTransaction
+
+from ...local.adapters import is_instance
+from ...orm.sqlalchemy.auto_enlist import join_connection
+from ...orm.sqlalchemy.scope import search_unflushed_update
+from ..outbox_table import TABLE
+from .connections import CallerConnection, Insert, bind_binary, bind_hexadecimal, find_branch_owner
+
+if TYPE_CHECKING:
+    from ..outbox import Outbox
+
+_T = TypeVar("_T")
+_ASYNCIO = "sqlalchemy.ext.asyncio"
+"""Not imported here, because it needs greenlet."""
+_DRIVERS = ("psycopg", "psycopg2", "asyncpg")
+_ROUTED_CLAUSE = table(TABLE).insert()
+"""Shows a session's own `get_bind` that the statement writes."""
+
+
+class SQLAlchemyCaller(CallerConnection):
+    """A `Session` or `Connection`, which may be scoped."""
+
+    def __init__(self, given: Any, outbox: Outbox) -> None:
+        super().__init__(given() if hasattr(given, "registry") else given, outbox)
+        self._target: Session | Connection = self._given
+
+    async def _run(self, function: Callable[..., _T], *arguments: Any) -> _T:
+        return function(*arguments)
+
+    async def find_participant(self, transaction: GlobalTransaction) -> Any:
+        return await self._run(self._join, transaction)
+
+    def _join(self, transaction: GlobalTransaction) -> Any:
+        connection = self._connect()
+        self.runs_in_greenlet = connection.dialect.is_async
+        guard = join_connection(connection)
+        if guard is not None and guard.transaction is transaction:
+            return guard.shared.database.participant
+        return find_branch_owner(transaction, connection.connection.driver_connection)
+
+    async def require_transaction(self) -> None:
+        await self._run(self._reject_autocommit)
+
+    def _reject_autocommit(self) -> None:
+        if getattr(self._connect().connection.dbapi_connection, "autocommit", False):
+            fix = "write the rows and send the record on an engine with another isolation level"
+            raise self._autocommit_error("has the isolation level AUTOCOMMIT", fix)
+
+    async def execute(self, insert: Insert) -> None:
+        connection = self._connection
+        driver = connection.dialect.driver
+        is_asyncpg = driver == "asyncpg"
+        bound = bind_hexadecimal(insert) if is_asyncpg else bind_binary(insert, sys.modules[driver])
+        await self._run(connection.exec_driver_sql, *bound)
+
+    def get_database_name(self) -> str | None:
+        return self._connection.engine.url.database
+
+    def find_unflushed_update(self) -> tuple[str | None, int]:
+        return search_unflushed_update([self._target] if isinstance(self._target, Session) else [])
+
+    def _connect(self) -> Connection:
+        """Return the connection. A session then sends the savepoints that it has deferred."""
+        target = self._target
+        bind = target if isinstance(target, Connection) else self._choose_bind(target)
+        if bind.dialect.name != "postgresql" or bind.dialect.driver not in _DRIVERS:
+            raise self._vendor_error(f"{bind.dialect.name}+{bind.dialect.driver}")
+        self._connection: Connection = (
+            target if isinstance(target, Connection) else target.connection({"bind": bind})
+        )
+        return self._connection
+
+    def _choose_bind(self, session: Session) -> Engine | Connection:
+        binds = _list_binds(session)
+        if len(binds) > 1 and (database := self._outbox.find_database()) is not None:
+            drivers = database._outbox_drivers
+            own = {bind for bind in binds if bind.engine is drivers.engine}
+            binds = own or {bind for bind in binds if bind.engine.url.database == drivers.dbname}
+            if len(binds) == 1:
+                return binds.pop()
+        elif len(binds) <= 1 and not _is_sharded(session):
+            try:
+                return session.get_bind(None, clause=_ROUTED_CLAUSE)
+            except UnboundExecutionError:
+                if binds:
+                    return binds.pop()
+        raise ConfigurationError(
+            f"{self._outbox.name}: connection is a session without a single bind for "
+            f"{self._outbox.database_name}. Fix: pass the connection that writes the rows, such as "
+            'session.connection(bind_arguments={"mapper": Order})'
+        )
+
+
+class AsyncSQLAlchemyCaller(SQLAlchemyCaller):
+    """An `AsyncSession` or `AsyncConnection`, which may be scoped."""
+
+    is_async = True
+
+    async def _run(self, function: Callable[..., _T], *arguments: Any) -> _T:
+        def call(target: Session | Connection) -> _T:
+            self._target = target
+            return function(*arguments)
+
+        result: _T = await self._given.run_sync(call)
+        return result
+
+
+def find_sqlalchemy_class(given: object) -> type[SQLAlchemyCaller] | None:
+    """Return the class for an object of SQLAlchemy, or None if the object has no transaction."""
+    if isinstance(given, Session | Connection | scoped_session):
+        return SQLAlchemyCaller
+    names = ("AsyncSession", "AsyncConnection", "async_scoped_session")
+    return AsyncSQLAlchemyCaller if any(is_instance(given, _ASYNCIO, n) for n in names) else None
+
+
+def _list_binds(session: Session) -> set[Engine | Connection]:
+    if is_instance(session, "flask_sqlalchemy.session", "Session"):
+        return set(sys.modules["flask"].current_app.extensions["sqlalchemy"].engines.values())
+    return set(filter(None, (session.bind, *getattr(session, "binds", {}).values())))
+
+
+def _is_sharded(session: Session) -> bool:
+    return is_instance(session, "sqlalchemy.ext.horizontal_shard", "ShardedSession")
