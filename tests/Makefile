@@ -3,7 +3,7 @@
 .PHONY: help-all servers chromium constraints test-latest test-oldest stalls pythons demo-cluster \
 	demo-services log-speed log-scale cluster-scale exhaustive simulate ballots crash torture partitions \
 	sleeping-sagas waiting-orders order-latency consumer-rate consumer-lag queue-speed torture-sagas torture-workers \
-	relay-cost torture-schedules torture-consumers torture-lras soak tck powercuts leaks docs-serve job-cost whole-path programs
+	relay-cost torture-schedules torture-consumers torture-lras soak tck powercuts leaks docs-serve job-cost send-cost whole-path programs
 
 help-all:
 	@$(LIST_TARGETS) $(MAKEFILE_LIST)
@@ -118,6 +118,9 @@ relay-cost: setup  ## RELEASE=0.7.0: compare a relay's CPU and its time to a rea
 
 consumer-rate: setup  ## compare a consumer's CPU in mode outbox with mode prepared and FastStream; MEMORY=1 measures a large backlog
 	@$(BIN)/python -m benchmarks.consumer_rate $(if $(MEMORY),--memory)
+
+send-cost: setup  ## compare the CPU of send(connection=...) with a hand-written outbox; STACKS="django psycopg-sync"
+	@$(BIN)/python -m benchmarks.send_cost $(if $(STACKS),--stacks $(STACKS))
 
 job-cost: setup  ## compare the CPU of keyed calls and of a large row with 0.7.0; BY_HAND=1: with plain commits; LARGE=1 STACKS=django: 100 KB and 1 MB in every use
 	@$(BIN)/python -m benchmarks.job_cost $(if $(LARGE),--large) $(if $(STACKS),--stacks $(STACKS)) \

@@ -5,12 +5,15 @@ modes:
   twophase    SQLAlchemy's Session(twophase=True)
   explicit    Syncpoint's connection() or session()
   auto        the plain code in a transactional function, with auto_enlist
+  hand        the libraries alone, with a hand-written outbox
+  send        the same transaction with send(connection=...), and no open coordinator
 
 operations:
   transfer    an update in each of two databases
   request     three reads and two updates in each of two databases
   single      an update in one database
   outside     the same update, outside any transactional function
+  record      a read, two updates and an outbox record in one database
 
 counts, over all threads and without periodic work:
   bytecodes   executed Python instructions; `to plain` is their ratio
@@ -36,7 +39,7 @@ import psycopg
 
 from benchmarks.cost import counts, idle, timing
 from benchmarks.cost.budget import Budget, Counts, compute_medians, describe_environment
-from benchmarks.cost.stacks import STACKS, SYNCPOINT_MODES
+from benchmarks.cost.stacks import SENDING_MODES, STACKS, SYNCPOINT_MODES
 from syncpoint._demo.environment import run_servers
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 
@@ -75,14 +78,14 @@ def print_counts(
     rows = {}
     for stack in options.stacks:
         plain = {}
-        for mode in STACKS[stack].modes:
+        for mode in (*STACKS[stack].modes, *SENDING_MODES):
             if options.no_baselines and mode not in SYNCPOINT_MODES:
                 continue
             for operation, row in counts.count_operations(
                 servers, stack, mode, budget, is_planted=options.planted
             ):
                 print(counts.format_row(row, plain.get(operation)), flush=True)
-                if mode == "plain":
+                if mode in ("plain", "hand"):
                     plain[operation] = row
                 elif options.explain:
                     print(counts.explain_row(row, plain.get(operation)))

@@ -19,9 +19,9 @@ from syncpoint.postgres import PostgreSQL
 
 READ = "SELECT balance FROM account WHERE balance >= %s AND id = %s"
 WRITE = "UPDATE account SET balance = balance + %s WHERE id = %s"
-_VALUES = (1, 1)
-_NAMED_VALUES = {"amount": 1, "id": 1}
-_CLAUSES = {sql: text(sql % (":amount", ":id")) for sql in (READ, WRITE)}
+VALUES = (1, 1)
+NAMED_VALUES = {"amount": 1, "id": 1}
+CLAUSES = {sql: text(sql % (":amount", ":id")) for sql in (READ, WRITE)}
 
 Work = Sequence[Sequence[str]]
 """The statements for the first database, and optionally those for the second."""
@@ -31,15 +31,20 @@ OPERATIONS: dict[str, Work] = {
     "request": [[READ, READ, READ, WRITE, WRITE]] * 2,
     "single": [[WRITE]],
     "outside": [[WRITE]],
+    "record": [[READ, WRITE, WRITE]],
 }
 MODES = {
     "plain": ("transfer", "request", "single", "outside"),
     "twophase": ("transfer", "request"),
     "explicit": ("transfer", "request", "single"),
     "auto": ("transfer", "request", "single", "outside"),
+    "hand": ("record",),
+    "send": ("record",),
 }
 """The operations that apply to each mode."""
-SYNCPOINT_MODES = ("explicit", "auto")
+SYNCPOINT_MODES = ("explicit", "auto", "send")
+SENDING_MODES = ("hand", "send")
+"""The counted modes of the module `sending`, which every stack has."""
 
 
 class Application(NamedTuple):
@@ -65,14 +70,14 @@ def _build_psycopg_async(urls: Sequence[str], mode: str) -> Application:
             opened.extend([await psycopg.AsyncConnection.connect(url) for url in urls])
         for index, statements in enumerate(work):
             for sql in statements:
-                await opened[index].execute(sql, _VALUES)
+                await opened[index].execute(sql, VALUES)
             await opened[index].commit()
 
     async def explicit(work: Work) -> None:
         for index, statements in enumerate(work):
             connection = await participants[index].connection()
             for sql in statements:
-                await connection.execute(sql, _VALUES)
+                await connection.execute(sql, VALUES)
 
     return Application(participants, plain if mode == "plain" else explicit)
 
@@ -84,14 +89,14 @@ def _build_psycopg_sync(urls: Sequence[str], mode: str) -> Application:
     def plain(work: Work) -> None:
         for index, statements in enumerate(work):
             for sql in statements:
-                opened[index].execute(sql, _VALUES)
+                opened[index].execute(sql, VALUES)
             opened[index].commit()
 
     def explicit(work: Work) -> None:
         for index, statements in enumerate(work):
             connection = participants[index].blocking.connection()
             for sql in statements:
-                connection.execute(sql, _VALUES)
+                connection.execute(sql, VALUES)
 
     return Application(participants, plain if mode == "plain" else explicit)
 
@@ -104,7 +109,7 @@ def _build_sqlalchemy_async(driver: str, urls: Sequence[str], mode: str) -> Appl
         for index, statements in enumerate(work):
             async with AsyncSession(engines[index]) as session:
                 for sql in statements:
-                    await session.execute(_CLAUSES[sql], _NAMED_VALUES)
+                    await session.execute(CLAUSES[sql], NAMED_VALUES)
                 await session.commit()
 
     async def twophase(work: Work) -> None:
@@ -112,14 +117,14 @@ def _build_sqlalchemy_async(driver: str, urls: Sequence[str], mode: str) -> Appl
             for index, statements in enumerate(work):
                 bind = {"bind": engines[index].sync_engine}
                 for sql in statements:
-                    await session.execute(_CLAUSES[sql], _NAMED_VALUES, bind_arguments=bind)
+                    await session.execute(CLAUSES[sql], NAMED_VALUES, bind_arguments=bind)
             await session.commit()
 
     async def explicit(work: Work) -> None:
         for index, statements in enumerate(work):
             session = await participants[index].session()
             for sql in statements:
-                await session.execute(_CLAUSES[sql], _NAMED_VALUES)
+                await session.execute(CLAUSES[sql], NAMED_VALUES)
 
     functions = {"plain": plain, "twophase": twophase, "explicit": explicit, "auto": plain}
     return Application(participants, functions[mode])
@@ -133,7 +138,7 @@ def _build_sqlalchemy_sync(driver: str, urls: Sequence[str], mode: str) -> Appli
         for index, statements in enumerate(work):
             with Session(engines[index]) as session:
                 for sql in statements:
-                    session.execute(_CLAUSES[sql], _NAMED_VALUES)
+                    session.execute(CLAUSES[sql], NAMED_VALUES)
                 session.commit()
 
     def twophase(work: Work) -> None:
@@ -141,21 +146,21 @@ def _build_sqlalchemy_sync(driver: str, urls: Sequence[str], mode: str) -> Appli
             for index, statements in enumerate(work):
                 bind = {"bind": engines[index]}
                 for sql in statements:
-                    session.execute(_CLAUSES[sql], _NAMED_VALUES, bind_arguments=bind)
+                    session.execute(CLAUSES[sql], NAMED_VALUES, bind_arguments=bind)
             session.commit()
 
     def explicit(work: Work) -> None:
         for index, statements in enumerate(work):
             session = participants[index].blocking.session()
             for sql in statements:
-                session.execute(_CLAUSES[sql], _NAMED_VALUES)
+                session.execute(CLAUSES[sql], NAMED_VALUES)
 
     functions = {"plain": plain, "twophase": twophase, "explicit": explicit, "auto": plain}
     return Application(participants, functions[mode])
 
 
 def _build_django(urls: Sequence[str], mode: str) -> Application:
-    first, second = map(_describe_django_database, urls)
+    first, second = map(describe_django_database, urls)
     settings.configure(DATABASES={"default": first, "ledger": second})
     django.setup()
     aliases = list(connections)
@@ -184,7 +189,7 @@ def _build_django(urls: Sequence[str], mode: str) -> Application:
     return Application([participant(alias) for alias in aliases], plain)
 
 
-def _describe_django_database(url: str) -> dict[str, object]:
+def describe_django_database(url: str) -> dict[str, object]:
     parts = urlsplit(url)
     return {
         "ENGINE": "django.db.backends.postgresql",
@@ -199,7 +204,7 @@ def _describe_django_database(url: str) -> dict[str, object]:
 class Stack(NamedTuple):
     title: str
     build: Callable[[Sequence[str], str], Application]
-    modes: tuple[str, ...] = tuple(MODES)
+    modes: tuple[str, ...] = ("plain", "twophase", "explicit", "auto")
 
 
 STACKS = {

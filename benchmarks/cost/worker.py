@@ -12,12 +12,14 @@ import multiprocessing
 import signal
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
 from multiprocessing.connection import Connection
 from typing import Any, NamedTuple
 
 import psycopg
 
 from benchmarks.cost.probes import Stopwatch, Times, Trace, Tracer, time_held
+from benchmarks.cost.sending import TABLES, build_sender
 from benchmarks.cost.stacks import OPERATIONS, STACKS, WRITE, Work
 from syncpoint import Coordinator, Settings
 from syncpoint._bench.workload import CREATE_ACCOUNTS
@@ -39,8 +41,10 @@ class _Request(NamedTuple):
 class Worker:
     """The parent's handle to an application process."""
 
-    def __init__(self, pipe: Connection) -> None:
-        self.writes = [0, 0]
+    def __init__(self, pipe: Connection, pid: int, databases: int) -> None:
+        self.pid = pid
+        self.runs = 0
+        self.writes = [0] * databases
         self.planted: list[str] = []
         """Further statements for each database, which simulate a regression."""
         self._pipe = pipe
@@ -55,6 +59,7 @@ class Worker:
         work = [[*statements, *self.planted] for statements in OPERATIONS[operation]]
         for index, statements in enumerate(work):
             self.writes[index] += runs * statements.count(WRITE)
+        self.runs += runs
         self._pipe.send(_Request(work, operation != "outside", runs, is_traced))
         if not self._pipe.poll(_RESPONSE_SECONDS):
             raise TimeoutError(f"`{operation}` did not finish within {_RESPONSE_SECONDS} s")
@@ -76,13 +81,16 @@ def run_worker(
     for server, port in zip(servers, ports, strict=True):
         url = _reset_database(server, database)
         urls.append(url.replace(server.address, f"127.0.0.1:{port}"))
+    if mode in TABLES:
+        with psycopg.connect(servers[0].url(database)) as connection:
+            connection.execute(TABLES[mode])
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(_PRELOADED)
     pipe, child_pipe = context.Pipe()
     process = context.Process(target=_serve, args=(child_pipe, urls, stack, mode, is_counted))
     process.start()
     child_pipe.close()
-    worker = Worker(pipe)
+    worker = Worker(pipe, process.pid, len(servers))
     try:
         yield worker
     finally:
@@ -94,6 +102,11 @@ def run_worker(
             [(balance,)] = connection.execute("SELECT balance FROM account")
         if balance != writes:
             raise AssertionError(f"{stack} {mode} committed {balance} of {writes} writes")
+    if mode in TABLES:
+        with psycopg.connect(servers[0].url(database)) as connection:
+            [(records,)] = connection.execute("SELECT count(*) FROM syncpoint_outbox")
+        if records != worker.runs:
+            raise AssertionError(f"{stack} {mode} committed {records} of {worker.runs} records")
 
 
 def _reset_database(server: EmbeddedServer, database: str) -> str:
@@ -102,7 +115,7 @@ def _reset_database(server: EmbeddedServer, database: str) -> str:
         server.create_database(database)
     with psycopg.connect(server.url(database), autocommit=True) as connection:
         connection.execute("DROP SCHEMA IF EXISTS syncpoint CASCADE")
-        connection.execute("DROP TABLE IF EXISTS account")
+        connection.execute("DROP TABLE IF EXISTS account, syncpoint_outbox")
         connection.execute(CREATE_ACCOUNTS)
         connection.execute("INSERT INTO account VALUES (1, 0)")
     return server.url(database)
@@ -122,7 +135,8 @@ class _Service:
     def __init__(
         self, pipe: Connection, urls: list[str], stack: str, mode: str, tracer: Tracer | None
     ) -> None:
-        participants, function = STACKS[stack].build(urls, mode)
+        build = partial(build_sender, stack) if mode in TABLES else STACKS[stack].build
+        participants, function = build(urls, mode)
         self._pipe = pipe
         self._tracer = tracer
         self._undecorated = function

@@ -37,6 +37,7 @@ from syncpoint.coordinator.transaction.remote import CalleeTransaction
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from ..interface import (
+    ROLLBACK_FIXTURE_HINT,
     ORMBranch,
     ORMReader,
     Statement,
@@ -61,6 +62,10 @@ from .testing import (
 
 _DRIVER_METHODS = ("copy", "stream", "copy_expert", "copy_from", "copy_to")
 """The methods of a driver's cursor that run a statement without Django's `execute_wrappers`."""
+_SURROUNDING_WORK_FIX = (
+    "With Django, move that work into the transactional function, or use atomic_requests(). An "
+    "outbox record needs no such function: pass connection=django.db.connection to send()"
+)
 _UNSET = object()
 _ALL_UNSET = repeat(_UNSET)
 _OFFLINE_STATE = {
@@ -637,7 +642,9 @@ class _Block:
                 self._is_taken = True
                 self._hooks.history = StatementHistory()
         except TransactionError as error:
-            error.add_note("With Django, move that work into the transactional function.")
+            cause, _, advice = str(error).partition(". ")
+            if "enlist" in advice.lower():  # the adapter's advice is for an explicit `enlist()`
+                error.args = (f"{cause}. {_SURROUNDING_WORK_FIX}. {ROLLBACK_FIXTURE_HINT}",)
             raise
         except Error as error:
             reason = f"{self._participant.name} did not begin: {one_line(error)}"
