@@ -99,7 +99,7 @@ def _build_sync(url: str, mode: str) -> _Function:
 
 def _build_async_session(url: str, mode: str) -> _Function:
     engine = create_async_engine(url)
-    events = _create_events(mode, lambda: PostgreSQL("shop", engine))
+    events = _create_events(mode, lambda: PostgreSQL("shop", engine, auto_enlist="strict"))
 
     async def run(work: Work) -> None:
         async with AsyncSession(engine) as session:
@@ -116,7 +116,7 @@ def _build_async_session(url: str, mode: str) -> _Function:
 
 def _build_session(url: str, mode: str) -> _Function:
     engine = create_engine(url)
-    events = _create_events(mode, lambda: PostgreSQL("shop", engine))
+    events = _create_events(mode, lambda: PostgreSQL("shop", engine, auto_enlist="strict"))
 
     def run(work: Work) -> None:
         with Session(engine) as session:

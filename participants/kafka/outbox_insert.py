@@ -14,8 +14,8 @@ from .producer.records import KafkaRecord
 MAX_ROWS_PER_INSERT = 500
 """asyncpg allows 32,767 parameters per statement, and a row has five."""
 
-_COLUMNS = "participant, topic, partition, key, value, header_keys, header_values, timestamp_ms"
-_RECORD = "(%s::bytea, %s::bytea, %s::text[], %s::bytea[], %s::bigint)"
+_RECORD_COLUMNS = "key, value, header_keys, header_values, timestamp_ms"
+_RECORD = "%s::bytea, %s::bytea, %s::text[], %s::bytea[], %s::bigint"
 
 
 def build_insert(
@@ -30,8 +30,8 @@ def build_insert(
 
     If `transaction` is given, the relay publishes them only when all of its rows are visible.
     """
-    columns = _COLUMNS
-    selected = "%s, %s, %s::int, *"
+    columns = "participant, topic, partition"
+    selected = "%s, %s, %s::int"
     parameters: list[Any] = [participant, topic, partition]
     if ordered:
         columns += ", ordered"
@@ -40,8 +40,12 @@ def build_insert(
         columns += ", created_at"
         selected += ", 'epoch'::timestamptz + %s::bigint * interval '1 microsecond'"
         parameters.append(encode_transaction(transaction))
-    rows = ", ".join([_RECORD] * len(records))
-    statement = f"INSERT INTO {TABLE} ({columns}) SELECT {selected} FROM (VALUES {rows}) AS record"
+    if len(records) == 1:  # the server plans this form faster
+        source = f"VALUES ({selected}, {_RECORD})"
+    else:
+        rows = ", ".join([f"({_RECORD})"] * len(records))
+        source = f"SELECT {selected}, * FROM (VALUES {rows}) AS record"
+    statement = f"INSERT INTO {TABLE} ({columns}, {_RECORD_COLUMNS}) {source}"
     for record in records:
         keys = [_validate_header_key(key) for key, _ in record.headers] or None
         values = [value for _, value in record.headers] or None

@@ -44,6 +44,10 @@ class CallerConnection(ABC):
 
     async def find_participant(self, transaction: GlobalTransaction) -> Any:
         """Return the participant in whose branch the object's next statement would run, or None."""
+        for participant in transaction._engine.configured:
+            django = getattr(participant, "_django", None)
+            if django is not None and django.has_driver_connection(self._given):
+                return participant
         return find_branch_owner(transaction, self._given)
 
     @abstractmethod
@@ -115,12 +119,15 @@ class DjangoCaller(CallerConnection):
             raise self._autocommit_error("is outside atomic()", fix)
 
     async def execute(self, insert: Insert) -> None:
-        from django.db.transaction import mark_for_rollback_on_error
-
         connection = self._given
-        # As after a failed save(), a block that catches the error must not run `on_commit` hooks.
-        with mark_for_rollback_on_error(connection.alias), connection.cursor() as cursor:
-            cursor.execute(*bind_binary(insert, connection.Database))
+        try:
+            with connection.cursor() as cursor:
+                cursor.execute(*bind_binary(insert, connection.Database))
+        except Exception:
+            # As after a failed save(), a block that catches this must not run `on_commit` hooks.
+            if connection.in_atomic_block:
+                connection.set_rollback(True)
+            raise
 
     def get_database_name(self) -> str | None:
         return None if self._outbox_alias else self._given.settings_dict["NAME"]

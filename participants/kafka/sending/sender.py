@@ -22,7 +22,7 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from ...local.adapters import is_instance
 from ...local.connections import run_blocking
 from ...orm import is_from_package
-from ...orm.interface import run_coroutine
+from ...orm.interface import run_coroutine, unwrap_proxy
 from ...orm.watched_databases import LIBRARY_PACKAGES
 from ..outbox import Outbox, OutboxSend, SendFuture, complete_future
 from ..outbox_insert import build_insert, split_records
@@ -119,7 +119,7 @@ class ConnectionSender:
 
     def _find_class(self, connection: object) -> type[CallerConnection]:
         for module, name, caller_class in _CLASSES:
-            if is_instance(connection, module, name):
+            if is_instance(unwrap_proxy(connection), module, name):
                 return caller_class
         if is_from_package(connection, "sqlalchemy"):
             from .sessions import find_sqlalchemy_class
@@ -127,7 +127,7 @@ class ConnectionSender:
             if found := find_sqlalchemy_class(connection):
                 return found
         raise ConfigurationError(
-            f"{self._outbox.name}: connection is a {_name_class(connection)}. Fix: pass the object "
+            f"{self._outbox.name}: connection has the type {_name_class(connection)}. Fix: pass the object "
             "whose transaction writes the rows: Django's connection or connections[alias], a "
             "session or connection of SQLAlchemy, or a connection of psycopg, psycopg2 or asyncpg"
         )

@@ -34,7 +34,8 @@ class SQLAlchemyCaller(CallerConnection):
     """A `Session` or `Connection`, which may be scoped."""
 
     def __init__(self, given: Any, outbox: Outbox) -> None:
-        super().__init__(given() if hasattr(given, "registry") else given, outbox)
+        is_scoped = hasattr(given, "session_factory") and callable(given)
+        super().__init__(given() if is_scoped else given, outbox)
         self._target: Session | Connection = self._given
 
     async def _run(self, function: Callable[..., _T], *arguments: Any) -> _T:
@@ -87,7 +88,8 @@ class SQLAlchemyCaller(CallerConnection):
         binds = _list_binds(session)
         if len(binds) > 1 and (database := self._outbox.find_database()) is not None:
             drivers = database._outbox_drivers
-            own = {bind for bind in binds if bind.engine is drivers.engine}
+            dialect = drivers.engine and drivers.engine.dialect  # an engine's copies share it
+            own = {bind for bind in binds if bind.dialect is dialect}
             binds = own or {bind for bind in binds if bind.engine.url.database == drivers.dbname}
             if len(binds) == 1:
                 return binds.pop()

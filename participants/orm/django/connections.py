@@ -114,6 +114,11 @@ class DjangoAlias:
         block.join(lock)
         return block.connection.connection
 
+    def has_driver_connection(self, candidate: object) -> bool:
+        """Return True for the driver's connection behind this thread's, without joining."""
+        own = _get_driver_connection(connections[self.alias])
+        return unwrap_proxy(own) is unwrap_proxy(candidate)
+
     def open_snapshot(self, reader: ORMReader) -> Any:
         """Return the reader's private connection, which only the reader closes."""
         if reader.django is not None:

@@ -1,4 +1,4 @@
-"""An application on each kind of object that `connection=` accepts, except for Django's.
+"""An application on each kind of object that `connection=` accepts.
 
 Tests are coroutines, which call a synchronous object directly.
 """
@@ -41,7 +41,7 @@ async def resolve(result):
 
 
 async def enter(stack, manager):
-    if hasattr(manager, "__aenter__"):
+    if hasattr(manager.__class__, "__aenter__"):
         return await stack.enter_async_context(manager)
     return stack.enter_context(manager)
 
@@ -105,16 +105,27 @@ class Caller:
             await enter(stack, self._begin(is_nested))
             yield
 
-    async def enlist(self):
-        api = self.database if self.is_async else self.database.blocking
-        await resolve(api.enlist(self.connection))
+    @property
+    def database_api(self):
+        return self.database if self.is_async else self.database.blocking
 
-    async def run_global(self, coordinator, body):
-        """Run a coroutine function in a global transaction of the object's own API."""
-        transactional = coordinator.transactional(timeout=PATIENCE)
-        if self.is_async:
-            return await transactional(body)()
-        return await asyncio.to_thread(transactional(lambda: run_blocking(body())))
+    async def enlist_driver(self):
+        """Enlist a driver's connection. The ORMs join by themselves."""
+        if self.kind not in (*ORM_KINDS, "django"):
+            await resolve(self.database_api.enlist(self.connection))
+
+    async def run_global(self, body, *others, **settings):
+        """Run a coroutine function in a transaction of a new coordinator, with the object's API."""
+        coordinator = self.create_coordinator(*others, **settings)
+
+        def run():
+            with coordinator.blocking, coordinator.blocking.transaction(timeout=PATIENCE):
+                return run_blocking(body())
+
+        if not self.is_async:
+            return run() if self.kind == "django" else await asyncio.to_thread(run)
+        async with coordinator, coordinator.transaction(timeout=PATIENCE):
+            return await body()
 
 
 @asynccontextmanager

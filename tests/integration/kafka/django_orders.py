@@ -1,6 +1,6 @@
 """Run requests of an `OrderService` on Django, whose settings need a process of their own.
 
-The arguments are the database's URL, "ordered" or "unordered", and "race" or "savepoint".
+The arguments are the database's URL, "ordered" or "unordered", and "race", "atomic" or "savepoint".
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from contextlib import suppress
 
 import django
 from django.conf import settings
-from django.db import models, transaction
+from django.db import connection, models, transaction
 from psycopg.conninfo import conninfo_to_dict
 
 from syncpoint.django import participant
@@ -47,7 +47,18 @@ def main(url, option, program):
             shop.send_blocking("discarded")
             raise LookupError
 
-    if program == "race":
+    @transaction.atomic
+    def send_in_atomic(status):
+        shop.events.blocking.send("orders", status, key="1", connection=connection)
+        shop.pause_blocking()
+        Order(id=1, status=status).save()
+
+    async def request(shop, status):
+        await asyncio.to_thread(send_in_atomic, status)
+
+    if program == "atomic":
+        asyncio.run(shop.race(request))
+    elif program == "race":
         asyncio.run(shop.race(send_then_save))
     else:
         roll_back_savepoint()

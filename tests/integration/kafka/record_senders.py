@@ -40,6 +40,7 @@ KINDS = (
     "psycopg2-sync",
     "psycopg2-sync-engine",
 )
+DJANGO_VARIANTS = ("client_side_binding", "server_side_binding", "psycopg2")
 
 
 def generate_records(seed):
@@ -58,13 +59,13 @@ def generate_records(seed):
     return records
 
 
-def send_records(events, topic, records):
+def send_records(events, topic, records, **options):
     """Send the records singly and again as a batch; yield the result of each call."""
     batch = events.create_batch()
     for key, value, timestamp, headers in records:
-        yield events.send(topic, value, key, timestamp_ms=timestamp, headers=headers)
+        yield events.send(topic, value, key, timestamp_ms=timestamp, headers=headers, **options)
         assert batch.append(key=key, value=value, timestamp=timestamp, headers=headers)
-    yield events.send_batch(batch, topic, partition=0)
+    yield events.send_batch(batch, topic, partition=0, **options)
 
 
 class _ReplacingDumper(Dumper):
@@ -190,7 +191,8 @@ async def connect(stack, kind, url, has_codecs, options):
     return connection
 
 
-async def send_with_django(variant, url, servers, mode, topic, seed):
+def configure_django(variant, url, **others):
+    """Set up Django. `others` are further aliases, as their differences from the default one."""
     import django
     from django.conf import settings
     from django.db.backends.signals import connection_created
@@ -214,11 +216,26 @@ async def send_with_django(variant, url, servers, mode, topic, seed):
         "PORT": parts.port,
         "OPTIONS": {"server_side_binding": variant == "server_side_binding"},
     }
-    settings.configure(DATABASES={"default": alias})
+    databases = {name: alias | changes for name, changes in others.items()}
+    settings.configure(DATABASES={"default": alias, **databases})
     django.setup()
     connection_created.connect(customize)
+
+
+async def send_with_django(variant, url, servers, mode, topic, seed):
+    configure_django(variant, url)
+    from django.db import connection, transaction
+
     from syncpoint.django import participant
 
+    @transaction.atomic
+    def send_on_connection():
+        events = Kafka("events", servers, outbox=participant(name="ledger")).blocking
+        list(send_records(events, topic, generate_records(seed), connection=connection))
+
+    if mode == "connection":
+        await asyncio.to_thread(send_on_connection)
+        return
     sender = Sender(participant(name="ledger"), servers, mode)
     async with sender.coordinator:
         await sender.run(lambda events: send_records(events, topic, generate_records(seed)))

@@ -21,6 +21,7 @@ from sqlalchemy.util import await_only
 
 from syncpoint.participants.kafka.outbox_table import DEFINITION, ORDERED_DEFINITION
 from syncpoint.testing import rolled_back
+from tests.integration.kafka import caller_connections
 from tests.integration.kafka.order_service import (
     ORDERS,
     SEND_ORDER,
@@ -33,7 +34,7 @@ from tests.integration.kafka.order_service import (
     read_outbox,
     read_status,
 )
-from tests.support.marks import long
+from tests.support.marks import long, long_except
 from tests.support.servers.postgres import query
 from tests.support.tools import ROOT
 
@@ -176,6 +177,32 @@ async def test_race_keeps_order_only_with_option(url, ordered, program, options)
     await assert_committed(url, UPDATE_ORDER if ordered else SEND_ORDER)
 
 
+@pytest.mark.parametrize("kind", long_except(caller_connections.CALLERS, "psycopg2-sync"))
+async def test_race_of_connection_with_global_transaction(url, ordered, shop, kind):
+    async with caller_connections.open_caller(kind, url, ordered=ordered) as own, own.transaction():
+        await own.send("paid", key="1")
+        async with shop.session() as session:
+            await assign_status(session, "cancelled")
+            await shop.send("cancelled")
+            await session.commit()
+        await own.execute("UPDATE orders SET status = 'paid' WHERE id = 1")
+    await assert_committed(url, UPDATE_ORDER if ordered else SEND_ORDER)
+
+
+@pytest.mark.parametrize("ordered", [True, False], ids=["ordered", "unordered"])
+async def test_race_of_unflushed_own_sessions_keeps_order_or_warns(url, ordered, shop, caplog):
+    async def update(shop, status):
+        async with AsyncSession(shop.engine) as session:
+            await assign_status(session, status)
+            await shop.events.send("orders", status, key="1", connection=session)
+            await shop.pause()
+            await session.commit()
+
+    await shop.race(update)
+    await assert_committed(url, UPDATE_ORDER if ordered else SEND_ORDER)
+    assert caplog.text.count("unflushed update of Order") == (not ordered)
+
+
 async def update_in_callee(shop, status):
     async with shop.transaction():
         await shop.call(f"/update/{status}")
@@ -202,8 +229,9 @@ def run_django(url, ordered, program):
     subprocess.run(command, cwd=ROOT, check=True)
 
 
-async def test_race_on_django_keeps_order_only_with_option(url, ordered):
-    run_django(url, ordered, "race")
+@pytest.mark.parametrize("program", ["race", long("atomic")])
+async def test_race_on_django_keeps_order_only_with_option(url, ordered, program):
+    run_django(url, ordered, program)
     await assert_committed(url, UPDATE_ORDER if ordered else SEND_ORDER)
 
 

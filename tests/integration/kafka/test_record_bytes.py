@@ -16,7 +16,9 @@ from syncpoint.participants.kafka.producer.producer import TRANSACTION_HEADER
 from syncpoint.participants.postgres.connection import asyncpg_binding
 from syncpoint.postgres import PostgreSQL
 from tests.integration.kafka import record_senders
+from tests.integration.kafka.caller_connections import CALLERS, open_caller, resolve
 from tests.integration.kafka.record_senders import (
+    DJANGO_VARIANTS,
     KINDS,
     Sender,
     generate_records,
@@ -42,11 +44,15 @@ SAMPLE = {
     ("psycopg-async", "prepared", "default"),
     ("psycopg2-sync", "last_resource", "default"),
     ("client_side_binding", "outbox", "old_syntax"),
+    ("client_side_binding", "connection", "old_syntax"),
+    ("asyncpg-async-session", "connection", "codecs"),
+    ("psycopg-sync-raw_cursor", "connection", "codecs"),
+    ("psycopg2-sync", "connection", "codecs"),
 }
 
 
-def for_each_case(kinds):
-    cases = [*product(kinds, ["outbox"], SETUPS), *product(kinds, DIRECT_MODES, ["default"])]
+def for_each_case(kinds, modes=("outbox",), direct_modes=DIRECT_MODES):
+    cases = [*product(kinds, modes, SETUPS), *product(kinds, direct_modes, ["default"])]
     marked = [case if case in SAMPLE else long(*case) for case in cases]
     return pytest.mark.parametrize(("kind", "mode", "setup"), marked)
 
@@ -90,7 +96,18 @@ async def test_consumer_receives_the_bytes_that_were_sent(broker, topic, url, ki
     assert await consume(url, servers, topic, setup) == records * 2
 
 
-@for_each_case(("client_side_binding", "server_side_binding", "psycopg2"))
+@for_each_case(CALLERS, ["connection"], direct_modes=())
+async def test_consumer_receives_the_bytes_sent_on_connection(
+    broker, topic, url, kind, mode, setup
+):
+    records = generate_records(f"{kind} {mode} {setup}")
+    async with open_caller(kind, url, has_codecs=setup == "codecs") as caller, caller.transaction():
+        for call in send_records(caller.events, topic, records, connection=caller.connection):
+            await resolve(call)
+    assert await consume(url, broker.bootstrap_servers, topic, setup) == records * 2
+
+
+@for_each_case(DJANGO_VARIANTS, ["outbox", "connection"])
 async def test_consumer_receives_the_bytes_that_django_sent(broker, topic, url, kind, mode, setup):
     servers = broker.bootstrap_servers
     seed = f"{kind} {mode} {setup}"
