@@ -127,9 +127,10 @@ class ConnectionSender:
             if found := find_sqlalchemy_class(connection):
                 return found
         raise ConfigurationError(
-            f"{self._outbox.name}: connection has the type {_name_class(connection)}. Fix: pass the object "
-            "whose transaction writes the rows: Django's connection or connections[alias], a "
-            "session or connection of SQLAlchemy, or a connection of psycopg, psycopg2 or asyncpg"
+            f"{self._outbox.name}: connection has the type {_name_class(connection)}. Fix: pass "
+            "the object whose transaction writes the rows: Django's connection or "
+            "connections[alias], a session or connection of SQLAlchemy, or a connection of "
+            "psycopg, psycopg2 or asyncpg"
         )
 
     async def _has_joined(self, caller: CallerConnection) -> bool:

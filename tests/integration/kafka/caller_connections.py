@@ -9,8 +9,6 @@ import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
 from inspect import isawaitable
 
-import flask
-from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker
 from sqlalchemy.orm import scoped_session, sessionmaker
@@ -150,6 +148,9 @@ async def open_caller(kind, url, *, ordered=False, has_codecs=False, auto_enlist
 
 
 def open_flask(stack, url, options, **binds):
+    import flask
+    from flask_sqlalchemy import SQLAlchemy
+
     app = flask.Flask(__name__)
     app.config["SQLALCHEMY_DATABASE_URI"] = sqlalchemy_url(url, "psycopg")
     app.config["SQLALCHEMY_BINDS"] = binds
