@@ -71,9 +71,10 @@ class ConnectionSender:
                 "without await"
             )
         coroutine = self._send(f"{name}()", caller, validate)
-        coroutine.__qualname__ = name  # for the warning about a missing await
+        # The warning about a missing await shows this name.
+        coroutine.__qualname__ = name  # type: ignore[attr-defined]
         if (transaction := context.active_transaction()) is not None:
-            transaction._hooks.await_tracker.track(coroutine)
+            return transaction._hooks.await_tracker.track(coroutine)
         return coroutine
 
     async def _send(
