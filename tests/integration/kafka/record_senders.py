@@ -40,6 +40,7 @@ KINDS = (
     "psycopg2-sync",
     "psycopg2-sync-engine",
 )
+DJANGO_VARIANTS = ("client_side_binding", "server_side_binding", "psycopg2")
 
 
 def generate_records(seed):
@@ -58,13 +59,13 @@ def generate_records(seed):
     return records
 
 
-def send_records(events, topic, records):
+def send_records(events, topic, records, **options):
     """Send the records singly and again as a batch; yield the result of each call."""
     batch = events.create_batch()
     for key, value, timestamp, headers in records:
-        yield events.send(topic, value, key, timestamp_ms=timestamp, headers=headers)
+        yield events.send(topic, value, key, timestamp_ms=timestamp, headers=headers, **options)
         assert batch.append(key=key, value=value, timestamp=timestamp, headers=headers)
-    yield events.send_batch(batch, topic, partition=0)
+    yield events.send_batch(batch, topic, partition=0, **options)
 
 
 class _ReplacingDumper(Dumper):
@@ -96,7 +97,7 @@ async def _replace_codecs(connection):
         )
 
 
-def _replace_psycopg2_adapters():
+def replace_psycopg2_adapters():
     keys = [(cls, extensions.ISQLQuote) for cls in (bytes, int, list)]
     return patch.dict(extensions.adapters, dict.fromkeys(keys, lambda _: extensions.AsIs("'7'")))
 
@@ -137,20 +138,20 @@ async def open_sender(kind, url, servers, mode="outbox", *, has_codecs=False, **
     """Yield a `Sender` of one of `KINDS`. The options are those of the driver's `connect`."""
     async with AsyncExitStack() as stack:
         if has_codecs:
-            stack.enter_context(_replace_psycopg2_adapters())
+            stack.enter_context(replace_psycopg2_adapters())
         if kind.endswith("engine"):
-            engine = _create_engine(stack, kind, url, has_codecs, options)
+            engine = open_engine(stack, kind, url, has_codecs, options)
             database = PostgreSQL("ledger", engine, auto_enlist="strict")
             connection = None
         else:
             database = PostgreSQL("ledger", url)
-            connection = await _connect(stack, kind, url, has_codecs, options)
+            connection = await connect(stack, kind, url, has_codecs, options)
         sender = Sender(database, servers, mode, is_async="-async" in kind, connection=connection)
         async with sender.coordinator:
             yield sender
 
 
-def _create_engine(stack, kind, url, has_codecs, options):
+def open_engine(stack, kind, url, has_codecs, options):
     driver = kind.partition("-")[0]
     if "-async" in kind:
         engine = create_async_engine(sqlalchemy_url(url, driver), connect_args=options)
@@ -170,7 +171,7 @@ def _create_engine(stack, kind, url, has_codecs, options):
     return engine
 
 
-async def _connect(stack, kind, url, has_codecs, options):
+async def connect(stack, kind, url, has_codecs, options):
     if kind == "asyncpg-async":
         init = _replace_codecs if has_codecs else None
         pool = asyncpg.create_pool(url, min_size=1, max_size=1, init=init, **options)
@@ -190,7 +191,8 @@ async def _connect(stack, kind, url, has_codecs, options):
     return connection
 
 
-async def send_with_django(variant, url, servers, mode, topic, seed):
+def configure_django(variant, url, **others):
+    """Set up Django. `others` are further aliases, as their differences from the default one."""
     import django
     from django.conf import settings
     from django.db.backends.signals import connection_created
@@ -214,11 +216,26 @@ async def send_with_django(variant, url, servers, mode, topic, seed):
         "PORT": parts.port,
         "OPTIONS": {"server_side_binding": variant == "server_side_binding"},
     }
-    settings.configure(DATABASES={"default": alias})
+    databases = {name: alias | changes for name, changes in others.items()}
+    settings.configure(DATABASES={"default": alias, **databases})
     django.setup()
     connection_created.connect(customize)
+
+
+async def send_with_django(variant, url, servers, mode, topic, seed):
+    configure_django(variant, url)
+    from django.db import connection, transaction
+
     from syncpoint.django import participant
 
+    @transaction.atomic
+    def send_on_connection():
+        events = Kafka("events", servers, outbox=participant(name="ledger")).blocking
+        list(send_records(events, topic, generate_records(seed), connection=connection))
+
+    if mode == "connection":
+        await asyncio.to_thread(send_on_connection)
+        return
     sender = Sender(participant(name="ledger"), servers, mode)
     async with sender.coordinator:
         await sender.run(lambda events: send_records(events, topic, generate_records(seed)))
