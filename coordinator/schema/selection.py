@@ -11,10 +11,12 @@ from ..coordinator import Coordinator
 from ..errors import ConfigurationError
 from ..log import open_log
 from ..sanitize import escape_text
+from ..stores.postgresql.ddl import do_block
 from ..urls.sources import read_url
 from .interface import DatabaseSchema, SchemaProvider, SchemaTarget
 
 MAX_ROLE_BYTES = 63
+_NO_TABLES = "-- No tables are needed."
 
 
 def schema_statements(
@@ -26,7 +28,9 @@ def schema_statements(
 ) -> list[str]:
     """Return the SQL that creates Syncpoint's tables in one database, for use in a migration.
 
-    Nothing is connected to. Without `participants` and `log`, everything is selected.
+    Nothing is connected to. Without `participants` and `log`, everything is selected. The result
+    follows the configuration. For a migration that stays as written, save the output of
+    `syncpoint schema --migration` instead.
 
     Args:
         coordinator: The application's coordinator. It need not be open.
@@ -41,6 +45,21 @@ def schema_statements(
         ConfigurationError: A name is invalid, or the selected tables are in several databases.
     """
     schemas = select_schemas(coordinator, participants, log=log)
+    return _list_statements(schemas, roles, "participants=[...] and log=True")
+
+
+def format_migration(schemas: Sequence[DatabaseSchema], roles: Sequence[str]) -> str:
+    """Return one database's SQL, for a tool that controls the transaction."""
+    statements = _list_statements(schemas, roles, "--participant and --log")
+    script = "\n\n".join(f"{statement};" for statement in statements)
+    if schemas and schemas[0].target.client == "psql":
+        return f"{do_block(script)};"  # asyncpg accepts only a single statement
+    return script or _NO_TABLES
+
+
+def _list_statements(
+    schemas: Sequence[DatabaseSchema], roles: Iterable[str], selectors: str
+) -> list[str]:
     if not any(schema.participants for schema in schemas):
         schemas = schemas[:1]  # all databases of a Paxos log have the same statements
     databases = _group_by_database(schemas)
@@ -51,7 +70,7 @@ def schema_statements(
         )
         raise ConfigurationError(
             f"the tables are in several databases ({contents}): select those of the migration's "
-            "database with participants=[...] and log=True"
+            f"database with {selectors}"
         )
     role_names = check_roles(roles)
     return [statement for schema in schemas for statement in schema.statements(role_names)]
@@ -135,7 +154,7 @@ def format_script(schemas: Sequence[DatabaseSchema], roles: Sequence[str]) -> st
             *"".join(f"{statement};\n" for statement in schema.statements(roles)).splitlines(),
         ]
         sections.append("\n".join(f"-- {line}".rstrip() for line in lines))
-    return "\n\n".join(sections) or "-- No tables are needed."
+    return "\n\n".join(sections) or _NO_TABLES
 
 
 def list_foreign_schemas(schemas: Sequence[DatabaseSchema]) -> list[DatabaseSchema]:

@@ -51,6 +51,13 @@ def schema(
     apply: Annotated[
         bool, typer.Option("--apply", help="Run the SQL instead of printing it.")
     ] = False,
+    migration: Annotated[
+        bool,
+        typer.Option(
+            "--migration",
+            help="Print one database's SQL for Alembic or Django, without BEGIN and COMMIT.",
+        ),
+    ] = False,
     admin_urls: Annotated[
         list[str] | None,
         typer.Option(
@@ -70,9 +77,14 @@ def schema(
     """
     if admin_urls and not apply:
         raise ConfigurationError("--admin-url has no effect on printing: add --apply")
+    if migration and apply:
+        raise ConfigurationError("--migration prints the SQL, and --apply runs it: give only one")
     role_names = selection.check_roles(roles or ())
     coordinator = options.load_coordinator()
     schemas = selection.select_schemas(coordinator, participants or (), log=log)
+    if migration:
+        print(selection.format_migration(schemas, role_names))
+        return ExitCode.OK
     if not apply:
         print(selection.format_script(schemas, role_names))  # unformatted, for a client
         for tables in selection.list_foreign_schemas(schemas):

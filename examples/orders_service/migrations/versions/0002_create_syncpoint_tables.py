@@ -1,16 +1,21 @@
-"""Create Syncpoint's tables, and let the application role use them."""
+"""Create Syncpoint's tables, and let the application role use them.
+
+The SQL is from `syncpoint schema --migration --role orders_app --app orders.database:coordinator`.
+"""
 
 from __future__ import annotations
 
-from alembic import op
-from orders.database import coordinator
+from pathlib import Path
 
-from syncpoint.schema import schema_statements
+from alembic import op
 
 revision = "0002"
 down_revision = "0001"
 
 
 def upgrade() -> None:
-    for statement in schema_statements(coordinator, roles=["orders_app"]):
-        op.execute(statement)
+    op.execute(Path(__file__).with_suffix(".sql").read_text())
+
+
+def downgrade() -> None:
+    """Keep the tables, which may hold unfinished work."""
