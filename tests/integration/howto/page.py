@@ -28,6 +28,16 @@ def guide(name: str) -> str:
     return (DOCS / "guides" / f"{name}.md").read_text("utf-8")
 
 
+def reference(name: str) -> str:
+    return (DOCS / "reference" / f"{name}.md").read_text("utf-8")
+
+
+def split_guide(name: str) -> tuple[str, str]:
+    """Return a framework guide's parts about publishing and about global transactions."""
+    publishing, _, rest = guide(name).rpartition("\n## Global transactions\n")
+    return publishing, rest
+
+
 def assert_excerpts(text: str, directory: Path, *, ignore: str | tuple[str, ...] = ()) -> None:
     """Assert that each top-level part of each snippet is in the file that the snippet names."""
     assert snippets(text)

@@ -10,9 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.howto.page import blocks, guide, snippets
+from tests.integration.howto.page import blocks, reference, snippets, split_guide
 from tests.support.coordinator.restricted_role import list_tables
 from tests.support.servers.postgres import new_database, query
+
+_, GUIDE = split_guide("django")
+REFERENCE = reference("frameworks")
 
 SETTINGS = """
 import os
@@ -74,6 +77,17 @@ class LogTests(TransactionTestCase):
             self.assertIn("dbname=test_", coordinator.log_url)
 """
 
+WITHOUT_CLEAN_LOG = """
+    def setUp(self):
+        pass
+
+    def test_second_writer(self):
+        from shop.transactions import ledger
+        with coordinator.blocking.transaction():
+            User.objects.create_user("carol")
+            ledger.blocking.connection().execute("INSERT INTO entry (note) VALUES ('carol')")
+"""
+
 # The aliases already have the names that a test runner gives them.
 LATE_IMPORT = """
 import os
@@ -96,14 +110,14 @@ class Project:
         self.environment = os.environ | {
             "ACCOUNTS_URL": accounts,
             "LEDGER_URL": ledger,
-            "SYNCPOINT_LOG": accounts,
+            "LOG_URL": accounts,
             "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.defpath]),
         }
         self.environment.pop("DJANGO_SETTINGS_MODULE", None)
         self.run(sys.executable, "-m", "django", "startproject", "shop", ".")
         self.append("shop/settings.py", SETTINGS)
         self.append("shop/urls.py", URLS)
-        for name, code in snippets(guide("django")):
+        for name, code in snippets(GUIDE + REFERENCE):
             if name.startswith("shop/"):
                 self.append(name, code)
 
@@ -137,7 +151,7 @@ class Project:
 def test_django_guide_works_in_new_project(postgres_server, second_database, tmp_path):
     database = new_database(postgres_server)
     project = Project(tmp_path, database, second_database)
-    check, _ = blocks(guide("django"), "sh")
+    check, _ = blocks(GUIDE, "sh")
     project.run("sh", "-ec", check)
 
     query(second_database, "INSERT INTO entry (note) VALUES ('taken')")
@@ -166,6 +180,15 @@ def test_clean_log_follows_alias_to_its_test_database(stock_server, second_datab
     assert "Ran 2 tests" in project.manage("test", "--no-input")
 
 
+def test_error_without_clean_log_names_it(stock_server, second_database, tmp_path):
+    project = Project(tmp_path, new_database(stock_server), second_database)
+    project.append("shop/tests.py", WITHOUT_CLEAN_LOG)
+    output = project.run(sys.executable, "manage.py", "test", "--no-input", code=1)
+    fixes = re.findall(r"TransactionAborted: .* Fix: (.*)", output)
+    assert len(fixes) == 2 and all("clean_log" in fix for fix in fixes), output
+    assert "keep the decision log" not in output
+
+
 @pytest.mark.parametrize(("tox", "suffix"), [("", ""), ("py312", "_py312_gw0")])
 def test_clean_log_follows_alias_that_is_already_renamed(postgres_server, tmp_path, tox, suffix):
     project = Project(tmp_path, postgres_server.url("store"), "unused")
@@ -192,7 +215,7 @@ def test_worker_runs_saga_that_web_process_enqueued(postgres_server, second_data
     database = new_database(postgres_server)
     project = Project(tmp_path, database, second_database)
     project.manage("migrate")
-    _, start = blocks(guide("django"), "sh")
+    _, start = blocks(GUIDE, "sh")
     command = ["sh", "-ec", start.replace("syncpoint worker", "exec syncpoint worker")]
     with subprocess.Popen(command, cwd=tmp_path, env=project.environment) as worker:
         try:
@@ -215,7 +238,8 @@ def test_migration_gives_each_alias_its_own_tables(postgres_server, tmp_path):
     )
     project.append("shop/settings.py", SECOND_ALIAS)
     name = "books/migrations/0001_syncpoint.py"
-    project.append(name, dict(snippets(guide("migrations")))[name].replace('"app"', '"postgres"'))
+    project.append(name, dict(snippets(REFERENCE))[name])
+    project.run("sh", "-ec", *blocks(REFERENCE, "sh"))
     project.append("books/migrations/__init__.py", "")
     project.manage("migrate")
     project.manage("migrate", "--database", "ledger")

@@ -12,7 +12,7 @@ import pytest
 from werkzeug.test import TestResponse
 
 from syncpoint.testing import lose_answer, refuse, unreachable
-from tests.integration.howto.page import guide, snippets
+from tests.integration.howto.page import reference, snippets
 from tests.integration.howto.serving import (
     BALANCE,
     ExampleDatabases,
@@ -150,7 +150,7 @@ def test_flask_worker_rejects_coordinator_opened_in_parent(shop: ExampleDatabase
 def test_flask_worker_reopens_coordinator_closed_in_parent(shop: ExampleDatabases) -> None:
     (shop.folder / "early.py").write_text(USES_IT_FIRST)
     (shop.folder / "gunicorn.conf.py").write_text(
-        dict(snippets(guide("flask")))["gunicorn.conf.py"]
+        dict(snippets(reference("frameworks")))["gunicorn.conf.py"]
     )
     early = command("preload", "flask_app:app", "early:app")
     with serving(shop, early, socket_option=BIND, folder=shop.folder) as server:

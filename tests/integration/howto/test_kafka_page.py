@@ -8,6 +8,7 @@ import sys
 from contextlib import suppress
 from functools import partial
 
+import psycopg
 import pytest
 from aiokafka import AIOKafkaProducer
 
@@ -29,7 +30,7 @@ from tests.support.servers.schema_registry import encode_order, schema_registry
 from tests.support.waiting import until
 
 TEXT = page.guide("kafka")
-SHOP, RELAY, ORDERED, SASL, PARTITIONER = page.blocks(TEXT, "python")
+SHOP, RELAY, OWN_TRANSACTION, ORDERED, SASL, PARTITIONER = page.blocks(TEXT, "python")
 [PREPARED] = page.blocks(page.guide("kafka-without-outbox"), "python")
 HANDLER, AVRO, LIFESPAN = page.blocks(page.guide("consuming"), "python")
 [ASYNC_AVRO] = page.blocks((page.DOCS / "reference/consumers.md").read_text("utf-8"), "python")
@@ -45,6 +46,7 @@ BACKLOG = "SELECT 1 FROM syncpoint_outbox"
 def load_shop(second_database, postgres_server, tmp_path, monkeypatch):
     """Return a function that writes and runs `shop.py`, with the given definition of `events`."""
     query(second_database, "ALTER TABLE entry ADD account text, ADD amount int")
+    monkeypatch.setenv("RUN_KAFKA", "1")
     monkeypatch.setenv("LEDGER_URL", second_database)
     monkeypatch.setenv("SYNCPOINT_LOG", new_log(postgres_server))
 
@@ -133,7 +135,7 @@ async def test_relay_task_and_command_publish_the_outbox(
 ):
     run = partial(run_command, tmp_path)
     create, status, relay = OUTBOX_COMMANDS.splitlines()
-    shop = load_shop(broker.bootstrap_servers, topic, events, RELAY + ORDERED)
+    shop = load_shop(broker.bootstrap_servers, topic, events, RELAY + ORDERED + OWN_TRANSACTION)
     run(create)
     async with shop["coordinator"]:
         await shop["place"]("42")
@@ -144,6 +146,17 @@ async def test_relay_task_and_command_publish_the_outbox(
     run(f"{relay} --once")
     assert await read_values(broker.bootstrap_servers, topic) == [b"42", b"43"]
     assert query(second_database, ENTRIES) == [("42", 43)]
+    with psycopg.connect(second_database) as conn:
+        await asyncio.to_thread(shop["cancel"], conn, "42")
+    assert query(second_database, ENTRIES) == []
+    assert query(second_database, "SELECT value FROM syncpoint_outbox") == [(b"cancelled",)]
+
+
+async def test_lifespan_runs_no_relay_by_default(load_shop, broker, topic, monkeypatch):
+    monkeypatch.delenv("RUN_KAFKA")
+    shop = load_shop(broker.bootstrap_servers, topic, OUTBOX, LIFESPAN + "del run_consumers\n")
+    async with shop["lifespan"](None):
+        assert not shop["coordinator"].is_closed
 
 
 @pytest.mark.long  # `check` inspects every topic, so it needs a broker of its own

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -12,12 +13,16 @@ import pytest
 
 from syncpoint import Coordinator
 from syncpoint.participants.kafka.outbox_table import CREATE
-from tests.integration.howto.page import blocks, guide, snippets
+from tests.integration.howto.page import blocks, guide, reference, snippets
 from tests.support.coordinator.restricted_role import RestrictedDatabase, list_tables, psql_path
 from tests.support.marks import long
 from tests.support.servers.postgres import query
 
 TEXT = guide("migrations")
+[SAVE_SQL] = re.findall(r"`(syncpoint schema --migration.*?)`", TEXT)
+REVISION = "migrations/versions/syncpoint_tables.py"
+MIGRATION = "orders/migrations/0002_syncpoint.py"
+SNIPPETS = dict(snippets(guide("fastapi") + guide("django") + reference("frameworks")))
 TABLES = {
     "syncpoint.log",
     *(f"public.syncpoint_{name}" for name in ("fence", "barrier", "lra", "outbox")),
@@ -27,13 +32,10 @@ TABLES = {
 
 SHOP = """
 import os
-from syncpoint import Coordinator
-coordinator = Coordinator.from_config("syncpoint.toml")
-if "DJANGO_SETTINGS_MODULE" not in os.environ:
-    import sqlalchemy as sa
-    engine = sa.create_engine(os.environ["ADMIN_URL"].replace("postgresql", "postgresql+psycopg"))
-    metadata = sa.MetaData()
-    sa.Table("orders", metadata, sa.Column("id", sa.Integer, primary_key=True))
+import sqlalchemy as sa
+engine = sa.create_engine(os.environ["ADMIN_URL"].replace("postgresql", "postgresql+psycopg"))
+metadata = sa.MetaData()
+sa.Table("orders", metadata, sa.Column("id", sa.Integer, primary_key=True))
 """
 
 ALEMBIC = """
@@ -78,8 +80,9 @@ for command in (
 @pytest.fixture
 def project(postgres_server, tmp_path) -> RestrictedDatabase:
     database = RestrictedDatabase(postgres_server, tmp_path)
-    shop = {"shop/__init__.py": SHOP, "shop/transactions.py": "from shop import coordinator"}
-    write_files(tmp_path, shop | dict(snippets(substitute_role(TEXT, database))))
+    files = {name: SNIPPETS[name] for name in (REVISION, MIGRATION, "migrations/env.py")}
+    initial = {"orders/migrations/0001_initial.py": "from django.db.migrations import Migration"}
+    write_files(tmp_path, files | initial | {"shop.py": SHOP})
     return database
 
 
@@ -111,7 +114,7 @@ def assert_outbox_works(project, kind):
 
 
 def substitute_role(text, project):
-    return text.replace('"app"', f'"{project.role}"').replace("role app", f"role {project.role}")
+    return text.replace("role app", f"role {project.role}")
 
 
 def write_files(directory, files):
@@ -133,6 +136,16 @@ def run(project, *command, **variables):
     return result.stdout + result.stderr
 
 
+def save_sql(project, migration):
+    path = Path(migration).with_suffix(".sql")
+    run(project, "sh", "-ec", f"{substitute_role(SAVE_SQL, project)} > {path}")
+
+
+def test_migration_option_is_rejected_with_apply(project):
+    assert "give only one" in run(project, "sh", "-c", f"! {SAVE_SQL} --apply")
+    assert list_tables(project.admin_url) == set()
+
+
 def test_role_commands_create_tables_and_can_be_repeated(project):
     commands, _ = blocks(substitute_role(TEXT, project), "sh")
     output = run(project, "sh", "-ec", commands)
@@ -150,6 +163,7 @@ def test_alembic_creates_tables_and_never_drops_them(project, outbox_kind, tmp_p
         "migrations/script.py.mako": template.read_text(),
     }
     write_files(tmp_path, files)
+    save_sql(project, REVISION)
     query(project.admin_url, "CREATE TABLE legacy_report (); CREATE TABLE obsolete ()")
     assert "No new upgrade operations" in run(project, sys.executable, "-c", ALEMBIC)
     own = {"public.orders", "public.legacy_report", "public.alembic_version"}
@@ -162,6 +176,7 @@ def test_django_commands_create_tables_and_keep_their_rows(project, outbox_kind,
     files = {"settings.py": DJANGO_SETTINGS, "orders/tests.py": DJANGO_TEST}
     packages = ("orders/__init__.py", "orders/models.py", "orders/migrations/__init__.py")
     write_files(tmp_path, files | dict.fromkeys(packages, ""))
+    save_sql(project, MIGRATION)
     output = run(project, sys.executable, "-c", DJANGO, DJANGO_SETTINGS_MODULE="settings")
     for expected in ("No changes detected", "class SyncpointFence", "Ran 1 test"):
         assert expected in output

@@ -9,18 +9,24 @@ from tests.integration.howto.serving import ACCOUNTS, COMMANDS, EXAMPLES, LEDGER
 
 FRAMEWORKS = ("fastapi", "django", "flask", "celery")
 CONFIGURATION = "gunicorn.conf.py"  # run by test_flask
-DJANGO_PROJECT = "shop/"  # run by test_django_page
+# Run by test_django_page, test_publishing_pages and test_migrations_page.
+PROJECTS = ("shop/", "orders/", "books/", "migrations/")
 KAFKA_TESTS = "test_services.py"  # run by test_postgresql_and_kafka_page
 CONTAINERS = "test_containers.py"
 
 
 @pytest.mark.parametrize("name", FRAMEWORKS)
 def test_framework_snippets_match_examples(name: str) -> None:
-    page.assert_excerpts(page.guide(name), EXAMPLES, ignore=(CONFIGURATION, DJANGO_PROJECT))
+    page.assert_excerpts(page.guide(name), EXAMPLES, ignore=PROJECTS)
+
+
+def test_reference_snippets_match_examples() -> None:
+    ignored = (*PROJECTS, CONFIGURATION, CONTAINERS)
+    page.assert_excerpts(page.reference("frameworks"), EXAMPLES, ignore=ignored)
 
 
 def test_framework_commands_and_tables_match_tests() -> None:
-    text = "".join(map(page.guide, FRAMEWORKS))
+    text = "".join(map(page.guide, FRAMEWORKS)) + page.reference("frameworks")
     assert sorted("".join(page.blocks(text, "")).splitlines()) == sorted(COMMANDS.values())
     [tables] = page.blocks(text, "sql")
     for line in tables.splitlines():
@@ -31,11 +37,11 @@ def test_framework_commands_and_tables_match_tests() -> None:
     ("name", "directory"), [("testing", "testing"), ("writing-a-participant", "spool")]
 )
 def test_guide_snippets_match_example_directory(name: str, directory: str) -> None:
-    page.assert_excerpts(page.guide(name), EXAMPLES / directory, ignore=(CONTAINERS, KAFKA_TESTS))
+    page.assert_excerpts(page.guide(name), EXAMPLES / directory, ignore=KAFKA_TESTS)
 
 
 def test_testcontainers_fixture_matches_docker_test() -> None:
-    snippet = dict(page.snippets(page.guide("testing")))[CONTAINERS]
+    snippet = dict(page.snippets(page.reference("frameworks")))[CONTAINERS]
     source = (ROOT / "tests/integration/docker" / CONTAINERS).read_text("utf-8")
     imports, fixture = snippet.split("\n\n\n")
     assert f"\n{imports}\n" in source

@@ -30,7 +30,7 @@ from tests.support.servers.stock_postgres import create_owned_database
 from tests.support.waiting import until
 
 TEXT = page.guide("postgresql-and-kafka")
-[INSTALL, *EXPORTS], [_, *CREATE_TABLES, _], SETUP, [WEB, WORKER], [CURL], [PYTEST] = map(
+[INSTALL, *EXPORTS], [_, *CREATE_TABLES, _], SETUP, [WEB, RELAY, WORKER], [CURL], [PYTEST] = map(
     str.splitlines, page.blocks(TEXT, "sh")
 )
 [[SHOW_INVOICES, INVOICE]] = map(str.splitlines, page.blocks(TEXT, "console"))
@@ -129,6 +129,8 @@ async def test_order_commits_with_its_record_or_not_at_all(
     for _ in range(2):
         assert (await reader.order("a", 3)).json() == {"order": "a"}
     assert (await reader.order("b", 0)).status_code == 500
+    assert query(reader.url, "SELECT key FROM syncpoint_outbox") == [(b"a",)]
+    reader.start(RELAY)
     await reader.assert_orders(a=3)
     assert reader.start(SHOW_INVOICES.removeprefix("$ ")).wait(TIMEOUT) == 0
     assert INVOICE.replace("42", "a") in capfd.readouterr().out
@@ -167,7 +169,9 @@ async def test_service_and_relay_survive_kills_on_default_broker(
         conn.execute("LOCK pin")
         web = reader.start_web()
         assert (await reader.order("a", 3)).status_code == 200
+        relay = reader.start(RELAY)
         await until(lambda: read_visible(reader.servers, "orders"))
+        kill_all(relay)
         kill_all(web)
 
     brokers.stop()
@@ -175,6 +179,6 @@ async def test_service_and_relay_survive_kills_on_default_broker(
     assert (await reader.order("a", 3)).json() == {"order": "a"}
     assert (await reader.order("b", 4)).status_code == 200
     brokers.start()
-    processes = [reader.start_web(), reader.start(WORKER)]
+    processes = [reader.start(RELAY), reader.start(WORKER)]
     await reader.assert_orders(a=3, b=4)
     assert [process.poll() for process in processes] == [None, None]

@@ -6,7 +6,7 @@ import asyncio
 import runpy
 import sys
 
-import pytest
+import psycopg
 
 from tests.integration.howto.page import blocks
 from tests.integration.howto.saga_examples import run_command
@@ -33,16 +33,11 @@ async def test_readme_row_and_record_commit_together(stock_server, broker, topic
     (tmp_path / "shop.py").write_text(code)
     shop = runpy.run_path(str(tmp_path / "shop.py"))
 
-    @shop["coordinator"].transactional
-    async def order_and_fail() -> None:
-        await shop["order"]("table")
-        raise LookupError
-
     run_command(tmp_path, create)
-    async with shop["coordinator"]:
-        with pytest.raises(LookupError):
-            await order_and_fail()
-        await shop["order"]("chair")
+    async with await psycopg.AsyncConnection.connect(url) as conn:
+        async with conn.transaction(force_rollback=True):
+            await shop["order"](conn, "table")
+        await shop["order"](conn, "chair")
     output = tmp_path / "output"
     with output.open("w") as file:
         worker = await asyncio.create_subprocess_exec(
