@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ..coordinator import Coordinator
-from ..errors import ConfigurationError
+from ..errors import ConfigurationError, TransactionError
 from ..stores.postgresql.quoting import hex_bytea
 from ..transaction.context import active_transaction
 
@@ -72,80 +72,127 @@ class SentRecord:
         return None if self.value is None else msgspec.json.decode(self.value)
 
 
-async def sent_records(coordinator: Coordinator, topic: str | None = None) -> list[SentRecord]:
+async def sent_records(
+    coordinator: Coordinator, topic: str | None = None, *, connection: object = None
+) -> list[SentRecord]:
     """Return the records that were sent in mode `outbox` and not rolled back. It needs no broker.
 
     Under `rolled_back`, these are the records of the test's transaction, or none after an exception
-    has aborted it. Outside a transaction, they are all committed records that no relay has
-    published, so delete the rows of `syncpoint_outbox` between such tests.
+    has aborted it. Otherwise they are all visible records that no relay has published: committed
+    ones, and those in the transaction of `connection` or of a Django `TestCase`. If tests commit,
+    delete the rows of `syncpoint_outbox` between them.
 
     Args:
-        coordinator: The application's open coordinator.
+        coordinator: The application's coordinator. It must be open, unless `connection` is given
+            or the outbox is in a Django alias.
         topic: Return only this topic's records.
+        connection: Return the records that this session or connection sees, such as that of a
+            fixture that rolls back. It takes the same objects as in `Kafka.send`.
 
     Returns:
         Each participant's records, oldest first.
 
     Raises:
-        ConfigurationError: No participant is in mode `outbox`.
+        ConfigurationError: No participant is in mode `outbox`, or `connection` is unsuitable.
     """
     records = []
-    for outbox, query in _build_queries(coordinator):
-        async with coordinator.transaction():
-            executor = await outbox.database._outbox_drivers.executor()
-            with outbox.translate_errors():
-                if hasattr(executor, "fetch"):  # on asyncpg, `execute` returns no cursor
-                    rows = await executor.fetch(query)
-                else:
-                    rows = await _use_tuples(await executor.execute(query, ())).fetchall()
+    for outbox, query in _build_queries(coordinator, connection):
+        if connection is not None:
+            rows = await _fetch_on(coordinator, outbox, query, connection, is_async=True)
+        else:
+            rows = await _fetch(coordinator, outbox, query)
         records += _parse_records(rows, topic)
     return records
 
 
-def sent_records_blocking(coordinator: Coordinator, topic: str | None = None) -> list[SentRecord]:
+def sent_records_blocking(
+    coordinator: Coordinator, topic: str | None = None, *, connection: object = None
+) -> list[SentRecord]:
     """Return the records that a synchronous test has sent; see `sent_records`.
 
     Args:
         coordinator: The application's coordinator.
         topic: Return only this topic's records.
+        connection: Return the records that this synchronous session or connection sees.
 
     Returns:
         Each participant's records, oldest first.
 
     Raises:
-        ConfigurationError: No participant is in mode `outbox`.
+        ConfigurationError: No participant is in mode `outbox`, or `connection` is unsuitable.
     """
     records = []
-    for outbox, query in _build_queries(coordinator):
-        with coordinator.blocking.transaction():
-            executor = outbox._blocking_executor()
-            with outbox.translate_errors():
-                if hasattr(executor, "fetch"):  # on psycopg2, `execute` returns no cursor
-                    rows = executor.fetch(query)
-                else:
-                    rows = _use_tuples(executor.execute(query, ())).fetchall()
-        records += _parse_records(rows, topic)
+    for outbox, query in _build_queries(coordinator, connection):
+        records += _parse_records(_fetch_blocking(coordinator, outbox, query, connection), topic)
     return records
 
 
-def _build_queries(coordinator: Coordinator) -> list[tuple[Outbox, str]]:
+async def _fetch(coordinator: Coordinator, outbox: Outbox, query: str) -> Any:
+    alias = getattr(outbox.database, "_django", None)
+    if alias is not None and active_transaction() is None:
+        from asgiref.sync import sync_to_async  # runs in the thread of the test's connection
+
+        if coordinator.is_closed or await sync_to_async(alias.is_in_test_case)():
+            return await sync_to_async(_fetch_blocking)(coordinator, outbox, query, None)
+    try:
+        async with coordinator.transaction():
+            executor = await outbox.database._outbox_drivers.executor()
+            with outbox.translate_errors():
+                if hasattr(executor, "fetch"):  # on asyncpg, `execute` returns no cursor
+                    return await executor.fetch(query)
+                return await _use_tuples(await executor.execute(query, ())).fetchall()
+    except TransactionError as error:
+        if coordinator.is_closed:
+            error.add_note("Or pass the test's session to sent_records() as connection=...")
+        raise
+
+
+def _fetch_blocking(
+    coordinator: Coordinator, outbox: Outbox, query: str, connection: object
+) -> Any:
+    if connection is None and (alias := getattr(outbox.database, "_django", None)):
+        from django.db import connections
+
+        connection = connections[alias.alias]
+    if connection is not None:
+        from syncpoint.participants.local.connections import run_blocking
+
+        return run_blocking(_fetch_on(coordinator, outbox, query, connection, is_async=False))
+    with coordinator.blocking.transaction():
+        executor = outbox._blocking_executor()
+        with outbox.translate_errors():
+            if hasattr(executor, "fetch"):  # on psycopg2, `execute` returns no cursor
+                return executor.fetch(query)
+            return _use_tuples(executor.execute(query, ())).fetchall()
+
+
+async def _fetch_on(
+    coordinator: Coordinator, outbox: Outbox, query: str, connection: object, *, is_async: bool
+) -> Any:
+    events: Any = coordinator.participant(outbox.name)
+    return await events._sender.fetch(connection, query, is_async=is_async)
+
+
+def _build_queries(coordinator: Coordinator, connection: object) -> list[tuple[Outbox, str]]:
     """Return each outbox that may have records of the test, with the query for them."""
-    outboxes = _list_outboxes(coordinator)
-    condition = "true"
-    if (transaction := active_transaction()) is not None:
-        if transaction._is_doomed:
-            return []
-        # A query would begin a branch, and the test could no longer enlist its own connection.
-        enlisted = {branch.participant for branch in transaction._driver.core.branches}
-        outboxes = [outbox for outbox in outboxes if outbox.database.name in enlisted]
-        condition = _IS_OWN_ROW
     return [
-        (
-            outbox,
-            _SELECT.format(participant=hex_bytea(outbox.name.encode()), condition=condition),
-        )
-        for outbox in outboxes
+        (outbox, _SELECT.format(participant=hex_bytea(outbox.name.encode()), condition=condition))
+        for outbox in _list_outboxes(coordinator)
+        if (condition := _build_condition(outbox, connection))
     ]
+
+
+def _build_condition(outbox: Outbox, connection: object) -> str | None:
+    """Return the condition for the test's rows, or None if there can be none."""
+    if connection is not None or (transaction := active_transaction()) is None:
+        return "true"
+    if transaction._is_doomed:
+        return None
+    if (first_id := outbox.django_tests.find_first_id(transaction)) is not None:
+        return f"id >= {first_id} AND {_IS_OWN_ROW}"
+    # A query would begin a branch, and the test could no longer enlist its own connection.
+    enlisted = {branch.participant for branch in transaction._driver.core.branches}
+    return _IS_OWN_ROW if outbox.database.name in enlisted else None
 
 
 def _list_outboxes(coordinator: Coordinator) -> list[Outbox]:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import psycopg
 from psycopg.pq import TransactionStatus
+from psycopg.rows import tuple_row
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
@@ -49,6 +50,10 @@ class CallerConnection(ABC):
     @abstractmethod
     async def require_transaction(self) -> None:
         """Raise `TransactionError` if a statement would commit on its own."""
+
+    @abstractmethod
+    async def fetch(self, query: str) -> Any:
+        """Return the rows of a query, each as a sequence."""
 
     @abstractmethod
     async def execute(self, insert: Insert) -> None:
@@ -114,6 +119,11 @@ class DjangoCaller(CallerConnection):
             )
             raise self._autocommit_error("is outside atomic()", fix)
 
+    async def fetch(self, query: str) -> Any:
+        with self._given.cursor() as cursor:
+            cursor.execute(query)
+            return cursor.fetchall()
+
     async def execute(self, insert: Insert) -> None:
         from django.db.transaction import mark_for_rollback_on_error
 
@@ -152,6 +162,13 @@ class Psycopg2Caller(_LibpqCaller):
 
     _fix = "set connection.autocommit = False, and commit after the rows and the record"
 
+    async def fetch(self, query: str) -> Any:
+        from psycopg2 import extensions
+
+        with self._given.cursor(cursor_factory=extensions.cursor) as cursor:
+            cursor.execute(query)
+            return cursor.fetchall()
+
     async def execute(self, insert: Insert) -> None:
         import psycopg2
 
@@ -170,6 +187,11 @@ class PsycopgCaller(_LibpqCaller):
         with self._given.pipeline():  # a nested block synchronizes the pipeline
             return None
 
+    async def fetch(self, query: str) -> Any:
+        with self._given.cursor(row_factory=tuple_row) as cursor:
+            cursor.execute(query)
+            return cursor.fetchall()
+
     async def execute(self, insert: Insert) -> None:
         with self._given.cursor() as cursor:
             cursor.execute(*bind_binary(insert, psycopg, isinstance(cursor, _RAW_CURSORS)))
@@ -187,6 +209,11 @@ class AsyncPsycopgCaller(_LibpqCaller):
                 return
         await self._given.execute("SELECT")
 
+    async def fetch(self, query: str) -> Any:
+        async with self._given.cursor(row_factory=tuple_row) as cursor:
+            await cursor.execute(query)
+            return await cursor.fetchall()
+
     async def execute(self, insert: Insert) -> None:
         async with self._given.cursor() as cursor:
             await cursor.execute(*bind_binary(insert, psycopg, isinstance(cursor, _RAW_CURSORS)))
@@ -201,6 +228,9 @@ class AsyncpgCaller(CallerConnection):
         if not self._given.is_in_transaction():
             fix = "write the rows and send the record inside `async with connection.transaction()`"
             raise self._autocommit_error("is outside a transaction", fix)
+
+    async def fetch(self, query: str) -> Any:
+        return await self._given.fetch(query)
 
     async def execute(self, insert: Insert) -> None:
         statement, values = bind_hexadecimal(insert)

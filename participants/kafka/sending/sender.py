@@ -105,6 +105,23 @@ class ConnectionSender:
             return self._outbox.send_blocking(method, validate)
         return complete_future(Future())
 
+    async def fetch(self, connection: object, query: str, *, is_async: bool) -> Any:
+        """Run the query of `sent_records`, or of its blocking form, and return the rows."""
+        caller = self._adapt(connection)
+        if caller.is_async != is_async:
+            kind = "an asynchronous" if caller.is_async else "a synchronous"
+            call = "await sent_records" if caller.is_async else "sent_records_blocking"
+            raise ConfigurationError(
+                f"connection is {kind} {_name_class(connection)}. Fix: write `{call}(...)`"
+            )
+        try:
+            return await caller.fetch(query)
+        except Exception as error:
+            outbox = self._outbox
+            if explained := outbox.explain_error(error.__cause__ or error, outbox.database_name):
+                raise explained from error
+            raise
+
     def _adapt(self, connection: Any) -> CallerConnection:
         context.ensure_not_in_saga_function(running_loop())
         django = sys.modules.get("django.db")

@@ -59,6 +59,9 @@ class SQLAlchemyCaller(CallerConnection):
             fix = "write the rows and send the record on an engine with another isolation level"
             raise self._autocommit_error("has the isolation level AUTOCOMMIT", fix)
 
+    async def fetch(self, query: str) -> Any:
+        return await self._run(lambda: self._connect().exec_driver_sql(query).all())
+
     async def execute(self, insert: Insert) -> None:
         connection = self._connection
         driver = connection.dialect.driver

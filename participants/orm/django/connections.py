@@ -99,6 +99,10 @@ class DjangoAlias:
         found = (each for each in referrers if type(each) is self._backend)
         return [each for each in found if getattr(each, "alias", None) == self.alias]
 
+    def is_in_test_case(self) -> bool:
+        """Return True if this thread's connection is in the transaction of a `TestCase`."""
+        return is_in_test_case(connections[self.alias])
+
     def is_left_out_of_tests(self) -> bool:
         """Return True in a test for which the runner has created only other aliases' databases."""
         return (
@@ -191,6 +195,12 @@ def enlist(participant: Any, transaction: Any, given: Any, lock: Any = None) -> 
     block = hooks.find_block() or _Block(hooks, transaction, participant, is_explicit=True)
     block.join(lock, participant)
     return True
+
+
+def uses_test_database(name: str) -> bool:
+    """Return True if Django's test runner has replaced the database of the named participant."""
+    aliases = [alias for participant, alias in list(_aliases.items()) if participant.name == name]
+    return any(has_test_database(connections.settings[alias]) for alias in aliases)
 
 
 def _find_participants(transaction: Any) -> dict[str, Any]:

@@ -19,7 +19,7 @@ from tests.support.servers.postgres import new_database, query
 from tests.support.waiting import until_blocking
 
 MAX_NEW_LINES = 15
-BACKLOG = "SELECT FROM syncpoint_outbox"
+BACKLOG = "SELECT 1 FROM syncpoint_outbox"
 
 
 class GuidedProject:
@@ -100,13 +100,15 @@ def test_existing_django_project_publishes_with_15_lines(stock_server, broker, t
     project.run("python manage.py shell -c 'import orders.tests; orders.tests.order_and_pay()'")
     project.write(optional)
     assert "Ran 2 tests" in project.run("python manage.py test --no-input")
-    shipped = "SELECT FROM orders_order WHERE status = 'shipped'"
+    shipped = "SELECT 1 FROM orders_order WHERE status = 'shipped'"
     assert project.run_worker(broker.bootstrap_servers, shipped) == [b"new", b"checked", b"paid"]
     assert query(project.url, "SELECT status FROM orders_order") == [("shipped",)]
 
 
 @pytest.mark.parametrize("framework", ["fastapi", "flask"])
-def test_sqlalchemy_project_publishes_and_consumes(framework, stock_server, broker, topic, tmp_path):
+def test_sqlalchemy_project_publishes_and_consumes(
+    framework, stock_server, broker, topic, tmp_path
+):
     project = GuidedProject(framework, tmp_path, new_database(stock_server), topic)
     query(project.url, existing.TABLES)
     project.write(getattr(existing, framework.upper()) | project.snippets)
@@ -115,6 +117,6 @@ def test_sqlalchemy_project_publishes_and_consumes(framework, stock_server, brok
     assert "1 passed" in project.run("pytest --asyncio-mode=auto")
     project.run("python client.py")
     project.run("alembic downgrade base")  # the unpublished record must stay
-    values = project.run_worker(broker.bootstrap_servers, "SELECT FROM shipment")
+    values = project.run_worker(broker.bootstrap_servers, "SELECT 1 FROM shipment")
     assert values == [b'{"item":"desk"}']
     assert query(project.url, "TABLE orders") == query(project.url, "TABLE shipment") == [("desk",)]
