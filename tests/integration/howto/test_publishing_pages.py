@@ -14,6 +14,7 @@ import pytest
 from tests.integration.howto import existing_projects as existing
 from tests.integration.howto.page import blocks, snippets, split_guide
 from tests.support.closed_port import CLOSED_ADDRESS
+from tests.support.marks import long
 from tests.support.servers.kafka import read_committed
 from tests.support.servers.postgres import new_database, query
 from tests.support.waiting import until_blocking
@@ -105,7 +106,7 @@ def test_existing_django_project_publishes_with_15_lines(stock_server, broker, t
     assert query(project.url, "SELECT status FROM orders_order") == [("shipped",)]
 
 
-@pytest.mark.parametrize("framework", ["fastapi", "flask"])
+@pytest.mark.parametrize("framework", ["fastapi", long("flask")])
 def test_sqlalchemy_project_publishes_and_consumes(
     framework, stock_server, broker, topic, tmp_path
 ):
