@@ -69,8 +69,7 @@ def test_deliver_joins_django_test_case(orders, environment):
     assert result.returncode == 0, result.stderr
     assert "Ran 1 test" in result.stderr
     assert orders.read_handled() == []
-    # A `TestCase` rolls back only the ORM's work.
-    assert orders.query("SELECT value FROM syncpoint_outbox ORDER BY id") == [(b"7",), (b"8",)]
+    assert orders.query("SELECT value FROM syncpoint_outbox ORDER BY id") == []
 
 
 @pytest.mark.parametrize(("flags", "message"), [(["--relay"], "is inf"), ([], "--relay")])
