@@ -6,6 +6,7 @@
 |-----------------------------------------|----------------------------------------------------|
 | `syntax`, `configuration`               | a program's tree, and the setup on which it runs   |
 | `grammar`, `printer`                    | generate a tree from a seed, and print it          |
+| `connection_sends`                      | add `send(connection=...)` to a generated tree     |
 | `schedule`                              | order the steps of a program's tasks               |
 | `model`, `frames`, `calls`, `tenants`   | work out the results that the manual allows        |
 | `effects`, `errors`, `reporting`        | record a run; `Undecided` lists the open results   |

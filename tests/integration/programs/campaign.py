@@ -25,7 +25,7 @@ def plan_jobs(seeds, release=None, **options):
     """Return the jobs for a range of seeds. The options are attributes of `Job`."""
     jobs = []
     for block in split_into_blocks(seeds):
-        configuration = configure(block.start)
+        configuration = replace(configure(block.start), has_connection_sends=release is None)
         if release == "0.7.0":  # its outbox has neither consumers nor an order
             configuration = replace(configuration, ordered=False, has_broker=False)
         jobs.append(Job(block, configuration, **options))

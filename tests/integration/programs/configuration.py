@@ -50,6 +50,7 @@ class Configuration:
             In `two` both can, and in `mysql` the second is MySQL. The log is in `a`, except in
             `own-log`, which is otherwise like `two`.
         ordered: The option of the outbox, which is in `a`.
+        has_connection_sends: False for a recorded release, which lacks `send(connection=...)`.
     """
 
     stack: str
@@ -58,6 +59,7 @@ class Configuration:
     own_tasks: bool = True
     ordered: bool = False
     has_broker: bool = False
+    has_connection_sends: bool = True
 
     @property
     def is_sync(self):

@@ -214,7 +214,7 @@ class Frame:
 
     def discard(self, handle):
         for effect in handle.list_effects(*UNCOMMITTED):
-            if effect.kind == "row":
+            if effect.kind != "callback":
                 effect.drop()
         has_joined = handle in self.transaction.handles and not handle.was_refused
         self.release_settings(handle, early=not has_joined)
@@ -354,6 +354,18 @@ class Frame:
 
     def on_send(self, node, execution):
         return self.producing("record", execution, db="a", details={syntax.HEADERS[node.header]})
+
+    @contextmanager
+    def on_send_through(self, node, execution):
+        """In a global transaction it equals `send()`. Elsewhere the record is its session's."""
+        handle = self.find_handle(node)
+        with self.using(handle, flushes=False), self.on_send(node, execution) as effect:
+            effect.kind = "joined record" if self.is_active else "plain record"
+            yield
+        if handle.is_own and (self.is_late or not self.is_active):
+            effect.handle = handle
+            effect.state = State.SENT
+            handle.effects.append(effect)
 
     def on_enqueue(self, _, execution):
         return self.producing("saga", execution)

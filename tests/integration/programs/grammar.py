@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from . import syntax
+from .connection_sends import add_connection_sends
 from .syntax import CONNECTION, ORM, PROVIDED, SESSION
 
 STATEMENTS = {
@@ -458,5 +459,5 @@ def generate(seed, configuration):
     for attempt in itertools.count():
         program = Generator(f"{seed}.{attempt}", configuration).make_program()
         if sum(1 for _ in syntax.walk(program)) <= MAX_STATEMENTS:
-            return program
+            return add_connection_sends(program, seed)
     raise AssertionError("unreachable")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from syncpoint.coordinator.transaction.context import current
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from . import syntax
@@ -74,6 +75,10 @@ def has_enlist_and_tasks(program):
     return has(program, syntax.Enlist, syntax.Task)
 
 
+def has_connection_send(program):
+    return has(program, syntax.SendThrough)
+
+
 FAULTS = {
     "write that waits behind a savepoint": KnownFault(
         "0.8.0",
@@ -120,3 +125,28 @@ REPAIRED_IN = {"0.7.0": "0.8.0", "0.8.0": None}
 def skip_before_commit_callbacks():
     """Plant a bug by which sessions are not flushed before the commit."""
     GlobalTransaction.before_commit = lambda *_: None
+
+
+def reuse_session_connection():
+    """Plant a bug by which a session's later record precedes a SAVEPOINT that it has deferred."""
+    # Workers of recorded releases import this module too.
+    from syncpoint.participants.kafka.sending.sessions import SQLAlchemyCaller
+
+    connect = SQLAlchemyCaller._connect
+
+    def connect_once(caller):
+        info = caller._target.info
+        if "connection" not in info or info["connection"].closed:
+            info["connection"] = connect(caller)
+        caller._connection = info["connection"]
+        return caller._connection
+
+    SQLAlchemyCaller._connect = connect_once
+
+
+def skip_joined_sends():
+    """Plant a bug by which `send(connection=...)` stores nothing in a global transaction."""
+    from syncpoint.participants.kafka.sending.sender import ConnectionSender
+
+    send = ConnectionSender.send_blocking
+    ConnectionSender.send_blocking = lambda *arguments: current() or send(*arguments)

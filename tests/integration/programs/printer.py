@@ -117,6 +117,8 @@ class Printer:
                 headers = [("note", syntax.HEADERS[node.header])]
                 value = f"{self.tag(node)}.encode()"
                 return [f"await events.blocking.send('orders', {value}, headers={headers})"]
+            case syntax.SendThrough():
+                return self.send_through(node)
             case syntax.Enqueue():
                 return [f"await idle_saga.with_id({self.tag(node)}).at(TOMORROW).enqueue()"]
             case syntax.Notify():
@@ -174,6 +176,18 @@ class Printer:
         if node.how == "update":
             return [f"(await {self.target(node)}.get({account}, next_id())).note = {tag}"]
         return [f"row{node.number}.note = {tag}"]
+
+    def send_through(self, node):
+        target = "connections['default']" if node.via == ORM else self.target(node)
+        headers = [("note", syntax.HEADERS[node.header])]
+        record = f"value={self.tag(node)}.encode(), headers={headers}"
+        if not node.is_batch:
+            return [f"await events.blocking.send('orders', {record}, connection={target})"]
+        return [
+            "batch = events.create_batch()",
+            f"batch.append(key=None, timestamp=None, {record})",
+            f"await events.blocking.send_batch(batch, 'orders', partition=0, connection={target})",
+        ]
 
     def raise_error(self, node):
         error = "TransactionAborted('planned', retryable=True)" if node.retryable else "Planned()"

@@ -101,6 +101,14 @@ class Send(Node):
 
 
 @statement
+class SendThrough(Access):
+    """Like `Send`, with `connection=`. With `is_batch`, it calls `send_batch()`."""
+
+    header: int = 0
+    is_batch: bool = False
+
+
+@statement
 class Enqueue(Node):
     """Enqueue a saga."""
 

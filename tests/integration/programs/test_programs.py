@@ -15,7 +15,15 @@ from . import syntax
 from .campaign import Campaign, plan_jobs, plan_replay
 from .configuration import BLOCK, ROTATION, configure
 from .grammar import generate
-from .known_faults import FAULTS, MAX_PROGRAMS, REPAIRED_IN, skip_before_commit_callbacks
+from .known_faults import (
+    FAULTS,
+    MAX_PROGRAMS,
+    REPAIRED_IN,
+    has_connection_send,
+    reuse_session_connection,
+    skip_before_commit_callbacks,
+    skip_joined_sends,
+)
 from .printer import print_program
 from .servers import Servers
 
@@ -24,6 +32,7 @@ SAMPLE_SIZE = 30
 SAMPLE_BLOCKS = (0, 1, 3, 4, 5, 6, 8, 11, 21)
 MYSQL_BLOCKS = (16, 30)
 PLANTED_SEEDS = range(600, 608)
+PLANTED_SEND_SEEDS = range(100, 200)
 LONG_PROGRAMS = 20_000
 LONG_BATCH = 400
 
@@ -62,6 +71,9 @@ def check(campaign, seeds):
     # The model accepts any refusal, so it would also accept a product that commits nothing.
     assert report.counts["commits"] > report.counts["transactions"] / 4
     assert report.counts["rows stored"] > len(seeds) / 2
+    configuration = configure(seeds.start)
+    if configuration.has_engine or configuration.is_django:
+        assert report.counts["plain records stored"] > 0
 
 
 @pytest.mark.parametrize("block", SAMPLE_BLOCKS + MYSQL_BLOCKS, ids=describe_block)
@@ -96,6 +108,18 @@ def test_lost_flush_is_found_and_shrunk(campaign):
     findings = campaign.run(jobs).findings
     lost = [each for each in findings if each.disagreement.kind == "missing row"]
     assert min(len(list(syntax.walk(each.program))) for each in lost) <= 3
+
+
+@pytest.mark.parametrize(
+    ("bug", "kind"),
+    [
+        (reuse_session_connection, "extra plain record"),
+        (skip_joined_sends, "missing joined record"),
+    ],
+)
+def test_fault_of_a_connection_send_is_found(campaign, bug, kind):
+    jobs = plan_jobs(PLANTED_SEND_SEEDS, planted_bug=bug, selects=has_connection_send)
+    assert kind in {each.disagreement.kind for each in campaign.run(jobs).findings}
 
 
 def search(servers, fault):
