@@ -1,4 +1,4 @@
-"""The soak's layout `kafka` passes, and fails without each of three repairs."""
+"""The soak's layout `kafka` passes, and fails without each of four repairs."""
 
 from __future__ import annotations
 
@@ -47,7 +47,13 @@ async def test_full_pass_finds_no_violation(version: str, tmp_path: Path) -> Non
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("planted", "check"), [("order", "order"), ("savepoint", "once"), ("header-bytes", "bytes")]
+    ("planted", "check"),
+    [
+        ("order", "order"),
+        ("plain-order", "order"),
+        ("savepoint", "once"),
+        ("header-bytes", "bytes"),
+    ],
 )
 async def test_removed_repair_is_detected(planted: str, check: str, tmp_path: Path) -> None:
     options = Options(seed=1, scenarios=tuple(SCENARIOS), planted=planted)

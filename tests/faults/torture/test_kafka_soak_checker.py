@@ -13,12 +13,14 @@ from tests.faults.torture.soak.kafka.model import (
     REFUSALS,
     Change,
     Exchange,
+    Form,
     Kind,
     PathEvidence,
     Submission,
 )
 
 EVERY_BYTE = bytes(range(256))
+FORMS = {Kind.OVERTAKEN: Form.JOINED, Kind.DUPLICATE: Form.PLAIN}
 
 
 def build_changes(kind: Kind) -> list[Change]:
@@ -48,7 +50,7 @@ def evidence() -> PathEvidence:
     evidence = PathEvidence(warnings={"the relay retries"})
     for kind in Kind:
         first, second = build_changes(kind)
-        request = Submission(kind, kind, (first, second))
+        request = Submission(kind, kind, (first, second), form=FORMS.get(kind, Form.IMPLICIT))
         statuses = [0, 504, REFUSALS.get(kind, 200)]
         if kind is Kind.ORDER:
             request = Submission("order", kind, quantity=3)
@@ -127,7 +129,8 @@ def test_changed_bytes_are_reported(evidence: PathEvidence, table: str, field: s
 
 def test_plain_change_leaves_all_other_load_missing() -> None:
     request = Submission("a", Kind.CHANGE, (Change(b"key", b"text", (("id", b"a"),)),))
-    assert find_missing_load([Exchange(request, [200])]) == {*Kind, *PAYLOADS} - {Kind.CHANGE}
+    missing = find_missing_load([Exchange(request, [200])])
+    assert missing == {*Kind, *Form, *PAYLOADS} - {Kind.CHANGE, Form.IMPLICIT}
 
 
 @pytest.mark.parametrize(

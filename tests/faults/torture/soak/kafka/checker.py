@@ -14,6 +14,7 @@ from tests.faults.torture.soak.kafka.model import (
     REFUSALS,
     Change,
     Exchange,
+    Form,
     Kind,
     PathEvidence,
     Tables,
@@ -51,14 +52,16 @@ def check_path(evidence: PathEvidence) -> Iterator[Violation]:
 
 
 def find_missing_load(exchanges: Iterable[Exchange]) -> set[str]:
-    """Return the kinds of request and payload that have not had their intended effect."""
-    missing = {*Kind, *PAYLOADS}
+    """Return the kinds of request, send and payload that have not had their intended effect."""
+    missing = {*Kind, *Form, *PAYLOADS}
     for exchange in exchanges:
         kind = exchange.request.kind
         has_deadline = kind in (Kind.INTERRUPTED, Kind.ABANDONED)
         if exchange.is_finished and (not has_deadline or CANCELLED_STATUS in exchange.statuses):
             missing.discard(kind)
         if exchange.is_acknowledged and kind not in BAD_RECORDS:
+            if _list_kept_changes(exchange):
+                missing.discard(exchange.request.form)
             for name in missing & PAYLOADS.keys():
                 if any(map(PAYLOADS[name], _list_kept_changes(exchange))):
                     missing.discard(name)

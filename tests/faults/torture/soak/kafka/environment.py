@@ -56,6 +56,7 @@ VARIANTS = (
 # on the history, where a batch's later record cannot overwrite a violation.
 SCHEMA = """
 CREATE TABLE product (key bytea PRIMARY KEY, state bytea CHECK (state <> ''), parent bytea);
+CREATE TABLE plain_request (key text PRIMARY KEY);
 CREATE TABLE history (
     place bigserial,
     state bytea,

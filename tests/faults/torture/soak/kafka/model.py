@@ -39,6 +39,16 @@ class Kind(StrEnum):
     INVALID_ORDER = "invalid-order"
 
 
+class Form(StrEnum):
+    """The way in which a request sends its records."""
+
+    IMPLICIT = "send() in a global transaction"
+    JOINED = "send(connection=) in a global transaction"
+    PLAIN = "send(connection=) in a plain transaction"
+
+
+PLAIN_KINDS = (Kind.CHANGE, Kind.OVERTAKEN, Kind.SAVEPOINTS, Kind.DUPLICATE, Kind.REFUSED)
+"""The kinds that also run in plain transactions."""
 BAD_RECORDS = (Kind.RAISING_RECORD, Kind.VIOLATING_RECORD, Kind.INVALID_RECORD)
 REFUSALS = {
     Kind.MALFORMED: 422,
@@ -71,6 +81,7 @@ class Submission(msgspec.Struct, frozen=True):
     rolled_back: tuple[str, ...] = ()
     """The ids of the changes whose savepoint fails."""
     quantity: int | None = None
+    form: Form = Form.IMPLICIT
 
 
 class Exchange(msgspec.Struct):

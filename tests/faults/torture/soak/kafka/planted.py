@@ -20,6 +20,15 @@ def number_rows_at_insert() -> None:
     patch.object(outbox, "build_insert", build_unordered).start()
 
 
+def number_plain_rows_at_insert() -> None:
+    """Ignore `ordered=True` only outside global transactions."""
+
+    def build_unordered(participant, topic, partition, records, _ordered):
+        return outbox.build_insert(participant, topic, partition, records)
+
+    patch("syncpoint.participants.kafka.sending.sender.build_insert", build_unordered).start()
+
+
 def delay_savepoints() -> None:
     """Let SQLAlchemy send SAVEPOINT with the session's next statement, after the record."""
     target = "syncpoint.participants.orm.sqlalchemy.scope.send_surrounding"
@@ -39,6 +48,7 @@ def quote_parameters() -> None:
 
 REMOVALS = {
     "order": number_rows_at_insert,
+    "plain-order": number_plain_rows_at_insert,
     "savepoint": delay_savepoints,
     "header-bytes": quote_parameters,
 }

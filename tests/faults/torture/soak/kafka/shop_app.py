@@ -1,4 +1,4 @@
-"""Extend the guide's FastAPI service by an endpoint that changes popular rows and sends them."""
+"""Extend the guide's FastAPI service by endpoints that change popular rows and send them."""
 
 from __future__ import annotations
 
@@ -27,12 +27,14 @@ from tests.faults.torture.soak.kafka.model import (
     ORDERS,
     PRODUCTS,
     Change,
+    Form,
     Kind,
     Submission,
 )
 from tests.support.waiting import until
 
 STATEMENT_START_SECONDS = 0.02
+CLAIM_KEY = text("INSERT INTO plain_request VALUES (:key) ON CONFLICT DO NOTHING RETURNING true")
 
 deadline: ContextVar[asyncio.Timeout] = ContextVar("deadline")
 
@@ -94,21 +96,7 @@ for unexplained in (*BUGS, LookupError, RuntimeError, ValueError):
 )
 async def change_products(body: Annotated[dict, Body()], session: Session, key: Key) -> None:
     request = msgspec.convert(body, Submission)
-    products = {product.key: product for product in await session.scalars(select(Product))}
-    for change in request.changes:
-        product = products[change.key]
-        if request.kind in BAD_RECORDS:
-            await send_change(change, ORDERS if request.kind is Kind.INVALID_RECORD else PRODUCTS)
-        elif request.kind is Kind.SAVEPOINTS:
-            with suppress(IntegrityError):
-                async with session.begin_nested():
-                    await change_product(product, change)
-                    if change.id in request.rolled_back:
-                        product.state = b""  # violates the table's constraint
-        else:
-            await change_product(product, change)
-    if request.kind is Kind.OVERTAKEN:
-        await wait_for_other_update(session, request.changes[0].key)
+    await apply_changes(request, session)
     await session.commit()
     if request.kind is Kind.REFUSED:
         raise HTTPException(404)
@@ -117,16 +105,53 @@ async def change_products(body: Annotated[dict, Body()], session: Session, key: 
         await session.execute(text("SELECT pg_sleep(3600)"))
 
 
-async def change_product(product: Product, change: Change) -> None:
+@app.post("/plain/products")
+async def change_in_plain_transaction(
+    body: Annotated[dict, Body()], session: Session, key: Key
+) -> None:
+    request = msgspec.convert(body, Submission)
+    if await session.scalar(CLAIM_KEY, {"key": key}):
+        await apply_changes(request, session)
+        if request.kind is Kind.REFUSED:
+            raise HTTPException(404)
+        await session.commit()
+
+
+async def apply_changes(request: Submission, session: Session) -> None:
+    connection = None if request.form is Form.IMPLICIT else session
+    products = {product.key: product for product in await session.scalars(select(Product))}
+    for change in request.changes:
+        product = products[change.key]
+        if request.kind in BAD_RECORDS:
+            topic = ORDERS if request.kind is Kind.INVALID_RECORD else PRODUCTS
+            await send_change(change, topic, connection)
+        elif request.kind is Kind.SAVEPOINTS:
+            with suppress(IntegrityError):
+                async with session.begin_nested():
+                    await change_product(product, change, connection)
+                    if change.id in request.rolled_back:
+                        product.state = b""  # violates the table's constraint
+        else:
+            await change_product(product, change, connection)
+    if request.kind is Kind.OVERTAKEN:
+        await wait_for_other_update(session, request.changes[0].key)
+
+
+async def change_product(product: Product, change: Change, connection: Session | None) -> None:
     """Assign and send. The row is locked only later, by the flush."""
     product.state = msgspec.msgpack.encode(change)
-    await send_change(change, PRODUCTS)
+    await send_change(change, PRODUCTS, connection)
 
 
-async def send_change(change: Change, topic: str) -> None:
+async def send_change(change: Change, topic: str, connection: Session | None) -> None:
     partition = MARKER_KEYS.index(change.key) if change.key in MARKER_KEYS else None
     await events.send(
-        topic, change.value, key=change.key, headers=list(change.headers), partition=partition
+        topic,
+        change.value,
+        key=change.key,
+        headers=list(change.headers),
+        partition=partition,
+        connection=connection,
     )
 
 

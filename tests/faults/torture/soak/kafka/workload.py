@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager
-from itertools import count
+from itertools import count, cycle
 from random import Random
 
 import httpx
@@ -17,9 +17,11 @@ from tests.faults.torture.soak.kafka.environment import KafkaEnvironment
 from tests.faults.torture.soak.kafka.model import (
     BAD_RECORDS,
     DEADLINE_HEADER,
+    PLAIN_KINDS,
     POPULAR_KEYS,
     Change,
     Exchange,
+    Form,
     Kind,
     Submission,
 )
@@ -49,8 +51,12 @@ class ShopClients:
         self._random = Random(seed)
         self._numbers = count()
         self._kinds = self._generate_kinds()
+        self._forms = {
+            kind: cycle(Form if kind in PLAIN_KINDS else (Form.IMPLICIT, Form.JOINED))
+            for kind in Kind
+        }
         self._latency = 0.0
-        """Of the latest plain change. Deadlines follow it, to reach the commit on any machine."""
+        """Of the latest global change. Deadlines follow it, to reach the commit on any machine."""
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -70,10 +76,14 @@ class ShopClients:
             stopped.set()
 
     async def submit(
-        self, kind: Kind, rows: Sequence[bytes] = (), idempotency_key: str = ""
+        self,
+        kind: Kind,
+        rows: Sequence[bytes] = (),
+        idempotency_key: str = "",
+        form: Form | None = None,
     ) -> Submission:
         """Send a request until it has a final response. By default it changes random rows."""
-        request = self._build_request(kind, rows)
+        request = self._build_request(kind, rows, form or next(self._forms[kind]))
         exchange = Exchange(request)
         self._stage.evidence.exchanges.append(exchange)
         key = idempotency_key or request.id
@@ -88,7 +98,7 @@ class ShopClients:
 
     async def _act(self, kind: Kind) -> None:
         if kind is Kind.REUSED_KEY:
-            first = await self.submit(Kind.CHANGE)
+            first = await self.submit(Kind.CHANGE, form=Form.IMPLICIT)
             await self.submit(kind, idempotency_key=first.id)
         elif kind is Kind.OVERTAKEN:
             rows = self._random.sample(POPULAR_KEYS, 1)
@@ -108,7 +118,7 @@ class ShopClients:
         if request.kind is Kind.ABANDONED:
             timeout = 2 * PATIENCE  # otherwise it could begin after the tables have been read
         if request.quantity is None:
-            method, path = "POST", "/products"
+            method, path = "POST", "/plain/products" if request.form is Form.PLAIN else "/products"
             body = [] if request.kind is Kind.MALFORMED else msgspec.to_builtins(request)
         else:
             method, path = "PUT", f"/orders/{request.id}?quantity={request.quantity}"
@@ -119,7 +129,7 @@ class ShopClients:
             )
         except httpx.TransportError:
             return 0
-        if request.kind is Kind.CHANGE and response.is_success:
+        if request.kind is Kind.CHANGE and request.form is not Form.PLAIN and response.is_success:
             self._latency = response.elapsed.total_seconds()
         return response.status_code
 
@@ -127,7 +137,7 @@ class ShopClients:
         while True:
             yield from self._random.sample(MIX, len(MIX))
 
-    def _build_request(self, kind: Kind, rows: Sequence[bytes]) -> Submission:
+    def _build_request(self, kind: Kind, rows: Sequence[bytes], form: Form) -> Submission:
         random = self._random
         id = f"{kind}-{next(self._numbers)}"
         if kind in (Kind.ORDER, Kind.INVALID_ORDER):
@@ -138,7 +148,9 @@ class ShopClients:
             rows = random.sample(POPULAR_KEYS, 1 if kind in BAD_RECORDS else random.randint(1, 2))
         changes = [self._build_change(f"{id}.{n}", row) for n, row in enumerate(sorted(rows))]
         failing = random.sample(changes, random.randint(1, 2)) if kind is Kind.SAVEPOINTS else ()
-        return Submission(id, kind, tuple(changes), tuple(change.id for change in failing))
+        return Submission(
+            id, kind, tuple(changes), tuple(change.id for change in failing), form=form
+        )
 
     def _build_change(self, id: str, row: bytes) -> Change:
         names = self._random.choices(HEADER_NAMES, k=self._random.randrange(4))
