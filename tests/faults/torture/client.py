@@ -52,7 +52,8 @@ from tests.faults.torture.operations import (
     make_two_way,
 )
 from tests.faults.torture.outcomes import outcome_fields
-from tests.faults.torture.planted import WITHOUT_DETECTION, GuessingMySQL
+from tests.faults.torture.plain_transactions import PlainRunner, make_plain
+from tests.faults.torture.planted import WITHOUT_DETECTION, CommittingTopic, GuessingMySQL
 from tests.faults.torture.readers import Reader
 
 LOCK_TIMEOUT_SECONDS = 1.0
@@ -62,6 +63,8 @@ LULL_PERIOD = 4.0
 LULL_SECONDS = 1.0
 OPEN_RETRY_DELAY = 0.1
 MAX_RECENT_IDS = 16
+PLAIN_SHARE = 0.25
+"""The share of ordinary sending operations that have no global transaction."""
 _DIE_WITH_PARENT = 1  # PR_SET_PDEATHSIG
 
 
@@ -71,6 +74,7 @@ class Client:
     def __init__(self, service: Service, number: int, *, blocking: bool) -> None:
         self._plan = service.plan
         self.draw = random.Random(f"{self._plan.seed} {self._plan.name} {number}")
+        self.plain_runner = service.plain_runner
         self._service = service
         self._number = number
         self._blocking = blocking
@@ -93,6 +97,8 @@ class Client:
                 operation = make_two_way(operation, self.draw, self._plan.accounts, elapsed)
             elif self._plan.aimed_aborts and self.draw.random() < self._plan.aimed_aborts:
                 operation = make_contested(operation)
+            if self._plan.passes_connections and operation.sends:
+                operation = self._choose_send_form(operation)
             self._service.history.write(
                 Invoked,
                 op=operation.op,
@@ -102,9 +108,15 @@ class Client:
                 seconds=operation.seconds,
                 publishes=operation.publishes,
                 sends=operation.sends,
+                passes_connection=operation.passes_connection,
                 must_abort=operation.must_abort,
             )
             yield operation
+
+    def _choose_send_form(self, operation: Operation) -> Operation:
+        if not (operation.two_way or operation.key) and self.draw.random() < PLAIN_SHARE:
+            return make_plain(operation)
+        return msgspec.structs.replace(operation, passes_connection=self.draw.random() < 0.5)
 
     def note(
         self, operation: Operation, returned: str | None, error: BaseException | None = None
@@ -115,7 +127,9 @@ class Client:
         ids = self._service.ids
         name = fields.get("transaction") or ids.get(operation.op)
         victims = self._service.coordinator.engine().stats.deadlocks
-        self._service.history.write(OutcomeLine, **fields | {"transaction": name}, victims=victims)
+        self._service.history.write(
+            OutcomeLine, **fields | {"transaction": name}, victims=victims, is_plain=operation.plain
+        )
         if name:
             ids[operation.op] = name
         while len(ids) > MAX_RECENT_IDS:
@@ -145,8 +159,9 @@ async def client_on_the_loop(
     client: Client, runner: AsyncRunner, coordinator: Coordinator, stop: threading.Event
 ) -> None:
     for operation in client.operations(stop):
+        run = client.plain_runner.run if operation.plain else runner.run
         try:
-            client.note(operation, await runner.run(operation))
+            client.note(operation, await run(operation))
         except (Exception, asyncio.CancelledError) as error:
             client.note(operation, None, error)
         if question := client.question():
@@ -164,8 +179,9 @@ def client_in_a_thread(
     client: Client, runner: SyncRunner, coordinator: Coordinator, stop: threading.Event
 ) -> None:
     for operation in client.operations(stop):
+        run = client.plain_runner.run_blocking if operation.plain else runner.run
         try:
-            client.note(operation, runner.run(operation))
+            client.note(operation, run(operation))
         except Exception as error:
             client.note(operation, None, error)
         if question := client.question():
@@ -199,9 +215,11 @@ class Service:
             name: _participant(name, url, plan)
             for name, url in zip(DATABASES, plan.urls, strict=True)
         }
+        kind = CommittingTopic if plan.planted_bug else Topic
         self.topic = (
-            Topic(plan.brokers, plan.topic, has_outbox=plan.outbox) if plan.brokers else None
+            kind(plan.brokers, plan.topic, has_outbox=plan.outbox) if plan.brokers else None
         )
+        self.plain_runner = PlainRunner(plan.urls[0], self.topic) if plan.outbox else None
         events = [] if self.topic is None else [self.topic.events]
         self.coordinator = Coordinator(
             plan.log,

@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from tests.faults.torture.model import Ended, History, Line
+from tests.faults.torture.model import Ended, History, Line, OutcomeLine
 
 _encoder = msgspec.json.Encoder()
 _decoder: msgspec.json.Decoder[Line] = msgspec.json.Decoder(Line)
@@ -89,6 +89,8 @@ class Tail:
             for text in whole.splitlines():
                 line = msgspec.json.decode(text)
                 kind = line.get("outcome") or {"invoke": "invoked"}.get(line["type"])
+                if line.get("is_plain"):
+                    kind = msgspec.convert(line, OutcomeLine).label
                 if line.get("total") is not None:
                     kind = "totals"
                 if kind:

@@ -67,7 +67,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     mysql: str = ""
     """The second database's server, "mysql" or "mariadb". If empty, it is PostgreSQL."""
     planted_bug: bool = False
-    """Whether the clients use the faulty MySQL adapter of `planted`."""
+    """Whether the clients use the faulty MySQL adapter or the faulty outbox of `planted`."""
     two_way: float = 0.0
     """The share of operations that are transfers in both directions between a few accounts."""
     detects_deadlocks: bool = True
@@ -94,6 +94,11 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
         return self.kafka and not self.outbox and self.release != "0.6.0"
 
     @property
+    def passes_connections(self) -> bool:
+        """Whether some operations use `send(connection=...)`, which recorded releases lack."""
+        return self.outbox and not self.release
+
+    @property
     def processes(self) -> int:
         return max(1, round(self.clients / self.clients_each))
 
@@ -113,6 +118,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     brokers: str = ""
     topic: str = ""
     outbox: bool = False
+    passes_connections: bool = False
     consumes: bool = False
     faults_ended_file: str = ""
     planted_bug: bool = False
@@ -151,6 +157,8 @@ class Invoked(msgspec.Struct, frozen=True, tag="invoke", kw_only=True):
     """Its body reads `txn.id`, and the marker rows hold it."""
     sends: bool = False
     """It sends a record, keyed by the account of its first change."""
+    passes_connection: bool = False
+    """It sends that record with `connection=`."""
     must_abort: bool = False
     """Its body raises, dooms the transaction or violates a constraint."""
 
@@ -175,6 +183,12 @@ class OutcomeLine(msgspec.Struct, frozen=True, tag="told", kw_only=True):
     error: str = ""
     victims: int = 0
     """The deadlock victims of the process so far, including attempts that were retried."""
+    is_plain: bool = False
+
+    @property
+    def label(self) -> str:
+        """The name under which it is counted. A plain commit shows no progress of a coordinator."""
+        return f"plain_{self.outcome}" if self.is_plain else self.outcome
 
 
 class WaitLine(msgspec.Struct, frozen=True, tag="waited", kw_only=True):

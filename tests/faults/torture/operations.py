@@ -88,6 +88,8 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
     joined: bool = False
     savepoint: bool = False
     sends: bool = False
+    passes_connection: bool = False
+    plain: bool = False
     two_way: bool = False
     contested: bool = False
     attempts: int = 1
@@ -97,7 +99,7 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def publishes(self) -> bool:
-        return self.contested or not self.decorated
+        return self.contested or not (self.decorated or self.plain)
 
     @property
     def must_abort(self) -> bool:
@@ -108,8 +110,10 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
         """A readable description for the history."""
         labels = ["session" if self.sessions else "connection"]
         labels.append("decorated" if self.decorated else "block")
+        labels = ["plain transaction"] if self.plain else labels
         labels += [name for name in ("joined", "savepoint", "contested") if getattr(self, name)]
         labels += ["sends"] if self.sends else []
+        labels += ["connection="] if self.passes_connection else []
         labels += ["two-way"] if self.two_way else []
         labels += [f"reads {name}" for name in self.reads]
         labels += [self.fate] if self.fate != "none" else []
@@ -224,7 +228,7 @@ def _changes(draw: random.Random, accounts: int) -> tuple[tuple[Change, ...], tu
 # Statements shared by connections and sessions.
 
 
-def _marker(operation: Operation, number: int, transaction: str | None) -> dict[str, Any]:
+def build_marker(operation: Operation, number: int, transaction: str | None) -> dict[str, Any]:
     change = operation.changes[number]
     return {
         "op": operation.op,
@@ -261,13 +265,13 @@ class Topic:
         self.events = Kafka(EVENTS, brokers, request_timeout=REQUEST_TIMEOUT, **mode)
         self._name = name
 
-    async def send(self, operation: Operation, transaction: str | None) -> None:
+    async def send(self, operation: Operation, transaction: str | None, **options: Any) -> None:
         key, value = _record(operation, transaction)
-        await self.events.send(self._name, value, key)
+        await self.events.send(self._name, value, key, **options)
 
-    def send_blocking(self, operation: Operation, transaction: str | None) -> None:
+    def send_blocking(self, operation: Operation, transaction: str | None, **options: Any) -> None:
         key, value = _record(operation, transaction)
-        self.events.blocking.send(self._name, value, key)
+        self.events.blocking.send(self._name, value, key, **options)
 
 
 def _record(operation: Operation, transaction: str | None) -> tuple[bytes, bytes]:
@@ -336,7 +340,7 @@ class AsyncRunner:
             else:
                 await self._change(operation, number, name)
         if self._topic is not None and operation.sends:
-            await self._topic.send(operation, name)
+            await self._topic.send(operation, name, **await self._get_send_options(operation))
         for database in operation.reads:
             await self._execute(operation, database, READ_TOTAL)
         if operation.fate == "vote no":
@@ -352,8 +356,14 @@ class AsyncRunner:
         if operation.contested:
             await pace(self._aborter.aim(name))
 
+    async def _get_send_options(self, operation: Operation) -> dict[str, Any]:
+        if not operation.passes_connection:
+            return {}
+        outbox = self._participants[DATABASES[0]]
+        return {"connection": await (outbox.session if operation.sessions else outbox.connection)()}
+
     async def _change(self, operation: Operation, number: int, transaction: str | None) -> None:
-        change, marker = operation.changes[number], _marker(operation, number, transaction)
+        change, marker = operation.changes[number], build_marker(operation, number, transaction)
         move = MOVE.format(amount=change.amount, account=change.account)
         participant = self._participants[change.database]
         if operation.sessions:
@@ -443,7 +453,7 @@ class SyncRunner:
             else:
                 self._change(operation, number, name)
         if self._topic is not None and operation.sends:
-            self._topic.send_blocking(operation, name)
+            self._topic.send_blocking(operation, name, **self._get_send_options(operation))
         for database in operation.reads:
             self._execute(operation, database, READ_TOTAL)
         if operation.fate == "vote no":
@@ -459,8 +469,14 @@ class SyncRunner:
         if operation.contested:
             pace_blocking(self._aborter.aim(name))
 
+    def _get_send_options(self, operation: Operation) -> dict[str, Any]:
+        if not operation.passes_connection:
+            return {}
+        outbox = self._participants[DATABASES[0]].blocking
+        return {"connection": outbox.session() if operation.sessions else outbox.connection()}
+
     def _change(self, operation: Operation, number: int, transaction: str | None) -> None:
-        change, marker = operation.changes[number], _marker(operation, number, transaction)
+        change, marker = operation.changes[number], build_marker(operation, number, transaction)
         move = MOVE.format(amount=change.amount, account=change.account)
         participant = self._participants[change.database]
         if operation.sessions:

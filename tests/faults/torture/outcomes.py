@@ -21,6 +21,7 @@ from syncpoint import (
 )
 from syncpoint.postgres import DatabaseUnavailable
 from tests.faults.torture.operations import Operation, Unwanted
+from tests.faults.torture.plain_transactions import CommitUnanswered
 
 _DEFINITE = (
     Unwanted,
@@ -58,7 +59,7 @@ def is_surprise(error: BaseException) -> bool:
 
 
 def _outcome(error: BaseException) -> str:
-    if isinstance(error, OutcomeUnknown):
+    if isinstance(error, OutcomeUnknown | CommitUnanswered):
         return "unknown"
     if isinstance(error, AlreadyDecided):
         return "repeat"

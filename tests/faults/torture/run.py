@@ -302,6 +302,7 @@ class TortureReport(msgspec.Struct, frozen=True):
     aimed_aborts: dict[str, int]
     records: int
     sent: int
+    sent_with_connection: int
     consumed: int
     batches: int
     reads: int
@@ -335,6 +336,7 @@ class TortureReport(msgspec.Struct, frozen=True):
             f"{self.records} decisions and {self.statuses} statuses seen; longest pause between "
             f"two looks at the log {self.longest_gap:.1f} s{long}; the slowest client process "
             f"took {self.close_seconds:.1f} s to end; {self.sent} records in a topic, "
+            f"{self.sent_with_connection} sent with connection=, "
             f"{self.consumed} consumed, with {self.batches} batches of several; "
             f"consumers read the rows of {self.reads}"
         ) + (mysql if self.markers_at_end or self.hidden_branches else "")
@@ -345,7 +347,8 @@ def check_run(directory: Path) -> TortureReport:
     evidence = load(directory)
     outcomes = count_outcomes(evidence)
     snapshots = find_snapshots(evidence)
-    lines = (line for history in evidence.histories for line in history.lines)
+    lines = [line for history in evidence.histories for line in history.lines]
+    passing = {line.op for line in lines if isinstance(line, Invoked) and line.passes_connection}
     statuses = [line for line in lines if isinstance(line, StatusLine)]
     rows_by_writer = Counter(row.writer for row in evidence.found.consumed)
     return TortureReport(
@@ -359,6 +362,7 @@ def check_run(directory: Path) -> TortureReport:
         aimed_aborts=dict(Counter(line.status for line in statuses if line.verb == AIMED_ABORT)),
         records=len(evidence.found.records),
         sent=len(evidence.found.sent),
+        sent_with_connection=sum(record.op in passing for record in evidence.found.sent),
         consumed=len(evidence.found.consumed),
         batches=sum(count > 1 for count in rows_by_writer.values()),
         reads=len({line.op for line in find_reads(evidence)}),
@@ -381,7 +385,7 @@ def count_outcomes(evidence: Evidence) -> Counter[str]:
     outcomes: Counter[str] = Counter()
     for history in evidence.histories:
         invoked = {line.op for line in history.lines if isinstance(line, Invoked)}
-        results = {line.op: line.outcome for line in history.lines if isinstance(line, OutcomeLine)}
+        results = {line.op: line.label for line in history.lines if isinstance(line, OutcomeLine)}
         outcomes.update(results.values())
         outcomes["cut off"] += len(invoked - results.keys())
     return outcomes

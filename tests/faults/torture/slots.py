@@ -140,6 +140,7 @@ class ClientSlot(Slot):
             brokers="" if stage.brokers is None else stage.brokers.bootstrap_servers,
             topic=TOPIC,
             outbox=stage.options.outbox,
+            passes_connections=stage.options.passes_connections,
             consumes=stage.options.consumes,
             faults_ended_file=str(stage.folder / FAULTS_ENDED_FILE),
             planted_bug=stage.options.planted_bug,

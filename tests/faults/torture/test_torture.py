@@ -85,9 +85,20 @@ def test_torture_with_kafka_finds_no_violation() -> None:
 def test_torture_with_outbox_finds_no_violation(store: str) -> None:
     options = msgspec.structs.replace(WITH_A_TOPIC, clients=9, outbox=True, store=store)
     kinds = ("kill broker", "kill clients together", "pause client", "kill server")
-    directory, report, message = run_torture(options, kinds, committed=30)
+    directory, report, message = run_torture(options, kinds, committed=30, plain_committed=5)
     assert report.sent >= 10, message
+    assert report.outcomes["plain_committed"] < report.sent_with_connection < report.sent, message
     assert report.reads == report.sent, message
+    shutil.rmtree(directory)
+
+
+@pytest.mark.long
+def test_torture_finds_record_outside_its_plain_transaction() -> None:
+    options = msgspec.structs.replace(WITH_A_TOPIC, outbox=True, planted_bug=True)
+    directory, report, message = run_torture(
+        options, ["pause client"], violated="I1", plain_aborted=15
+    )
+    assert any("nothing else of it" in each.detail for each in report.violations), message
     shutil.rmtree(directory)
 
 
