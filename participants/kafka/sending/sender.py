@@ -71,9 +71,10 @@ class ConnectionSender:
                 "without await"
             )
         coroutine = self._send(f"{name}()", caller, validate)
-        coroutine.__qualname__ = name  # for the warning about a missing await
+        # The warning about a missing await shows this name.
+        coroutine.__qualname__ = name  # type: ignore[attr-defined]
         if (transaction := context.active_transaction()) is not None:
-            transaction._hooks.await_tracker.track(coroutine)
+            return transaction._hooks.await_tracker.track(coroutine)
         return coroutine
 
     async def _send(
@@ -127,9 +128,10 @@ class ConnectionSender:
             if found := find_sqlalchemy_class(connection):
                 return found
         raise ConfigurationError(
-            f"{self._outbox.name}: connection has the type {_name_class(connection)}. Fix: pass the object "
-            "whose transaction writes the rows: Django's connection or connections[alias], a "
-            "session or connection of SQLAlchemy, or a connection of psycopg, psycopg2 or asyncpg"
+            f"{self._outbox.name}: connection has the type {_name_class(connection)}. Fix: pass "
+            "the object whose transaction writes the rows: Django's connection or "
+            "connections[alias], a session or connection of SQLAlchemy, or a connection of "
+            "psycopg, psycopg2 or asyncpg"
         )
 
     async def _has_joined(self, caller: CallerConnection) -> bool:
