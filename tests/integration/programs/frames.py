@@ -426,8 +426,10 @@ class Frame:
                     effect.leave_undecided(Undecided.UNCOMMITTED_LISTENER)
             elif keeps_writes and not self.is_late:
                 effect.state = State.KEPT
-            elif keeps_writes and effect.frame.transaction is handle.enlisted_in:
-                effect.leave_undecided(Undecided.OUTLIVED)  # the commit may be in progress
+        if keeps_writes and self.is_late:
+            for effect in handle.list_effects(*UNCOMMITTED):
+                if effect.frame.transaction is handle.enlisted_in:
+                    effect.leave_undecided(Undecided.OUTLIVED)  # the commit may be in progress
         self.discard(handle)
 
     @contextmanager
