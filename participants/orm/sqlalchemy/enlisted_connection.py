@@ -442,7 +442,7 @@ class ConnectionGuard(Guard):
         finally:
             self._restore()
             _leave_demoted_server(connection, shared.branch)
-            if own is not None and own.is_valid and connection.closed:
+            if own is not None and own.is_valid and (connection.closed or connection.invalidated):
                 if own is shared.proxy and shared.is_lost:
                     own.invalidate()
                 else:

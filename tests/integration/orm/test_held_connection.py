@@ -284,6 +284,19 @@ async def test_session_can_use_a_connection_that_an_earlier_call_opened(make):
     assert app.stored == [1]
 
 
+@on_postgres
+async def test_held_connection_is_returned_when_the_shared_one_is_lost(make):
+    app = await make(auto_enlist=True, pool_size=2)
+
+    def endpoint(session):
+        app.add(1)
+        session.execute(text("SELECT pg_terminate_backend(pg_backend_pid())"))
+
+    with pytest.raises(exc.DBAPIError):
+        await serve(app, endpoint, count)
+    assert app.engine.pool.checkedout() == 0
+
+
 @with_psycopg
 async def test_lost_held_connection_aborts_as_retryable(make):
     app = await make(auto_enlist="strict")
