@@ -210,7 +210,13 @@ class SessionGuard(Guard):
     def _reject_statements(self) -> None:
         self._is_committing = True
         reject = self._reject_late_statement
-        self.override(self.session, get_bind=reject, begin_nested=reject, flush=self._flush_late)
+        self.override(
+            self.session,
+            get_bind=reject,
+            connection=reject,
+            begin_nested=reject,
+            flush=self._flush_late,
+        )
 
     def check_change(self) -> None:
         """Reject another task's change in a `begin()` block that would end without a flush."""

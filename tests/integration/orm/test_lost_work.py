@@ -350,8 +350,13 @@ async def test_listener_that_changes_another_flushed_session_aborts(make):
 
 @pytest.mark.parametrize(
     "use",
-    [count, methodcaller("begin_nested"), methodcaller("flush")],
-    ids=["query", "nested", "flush"],
+    [
+        count,
+        methodcaller("begin_nested"),
+        methodcaller("flush"),
+        lambda session: session.connection({"bind": session.bind}),
+    ],
+    ids=["query", "nested", "flush", "connection"],
 )
 async def test_callback_that_uses_a_flushed_session_names_the_cause(make, use):
     app = await make(auto_enlist=True)
