@@ -51,6 +51,14 @@ class CallerConnection(ABC):
                 return participant
         return find_branch_owner(transaction, self._given)
 
+    async def before_joined_send(self) -> None:
+        """Count the branch's next record as the object's write, if it has a commit of its own."""
+        return
+
+    def after_joined_send(self) -> None:
+        """Note that the branch has stored that record."""
+        return
+
     @abstractmethod
     async def require_transaction(self) -> None:
         """Raise `TransactionError` if a statement would commit on its own."""

@@ -82,8 +82,11 @@ class ConnectionSender:
     ) -> SendFuture:
         if await self._has_joined(caller):
             transaction = context.required_for_write(verb, blocking=False)
-            return await self._outbox.send(transaction, validate)
-        await self._insert(caller, validate())
+            await caller.before_joined_send()
+            await self._outbox.send(transaction, validate)
+            caller.after_joined_send()
+        else:
+            await self._insert(caller, validate())
         return complete_future(asyncio.get_running_loop().create_future())
 
     def send_blocking(
@@ -99,11 +102,14 @@ class ConnectionSender:
             )
         if context.get_current() is None or not run_blocking(self._has_joined(caller)):
             run_blocking(self._insert(caller, validate()))
-        elif caller.runs_in_greenlet:
-            transaction = context.required_for_write(verb, blocking=False)
-            run_coroutine(transaction, self._outbox.send(transaction, validate))
         else:
-            return self._outbox.send_blocking(method, validate)
+            transaction = context.required_for_write(verb, blocking=not caller.runs_in_greenlet)
+            run_blocking(caller.before_joined_send())
+            if caller.runs_in_greenlet:
+                run_coroutine(transaction, self._outbox.send(transaction, validate))
+            else:
+                self._outbox.send_blocking(method, validate)
+            caller.after_joined_send()
         return complete_future(Future())
 
     async def fetch(self, connection: object, query: str, *, is_async: bool) -> Any:

@@ -16,10 +16,12 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from ...local.adapters import is_instance
 from ...orm.sqlalchemy.auto_enlist import join_connection
 from ...orm.sqlalchemy.scope import search_unflushed_update
+from ...orm.sqlalchemy.sqlalchemy_compat import list_model_binds
 from ..outbox_table import TABLE
 from .connections import CallerConnection, Insert, bind_binary, bind_hexadecimal, find_branch_owner
 
 if TYPE_CHECKING:
+    from ...orm.sqlalchemy.enlisted_connection import ConnectionGuard
     from ..outbox import Outbox
 
 _T = TypeVar("_T")
@@ -32,6 +34,8 @@ _ROUTED_CLAUSE = table(TABLE).insert()
 
 class SQLAlchemyCaller(CallerConnection):
     """A `Session` or `Connection`, which may be scoped."""
+
+    _guard: ConnectionGuard | None = None
 
     def __init__(self, given: Any, outbox: Outbox) -> None:
         is_scoped = hasattr(given, "session_factory") and callable(given)
@@ -49,8 +53,17 @@ class SQLAlchemyCaller(CallerConnection):
         self.runs_in_greenlet = connection.dialect.is_async
         guard = join_connection(connection)
         if guard is not None and guard.transaction is transaction:
+            self._guard = guard
             return guard.shared.database.participant
         return find_branch_owner(transaction, connection.connection.driver_connection)
+
+    async def before_joined_send(self) -> None:
+        if self._guard is not None:
+            await self._run(self._guard.before_direct_write)
+
+    def after_joined_send(self) -> None:
+        if self._guard is not None:
+            self._guard.after_direct_write()
 
     async def require_transaction(self) -> None:
         await self._run(self._reject_autocommit)
@@ -134,7 +147,7 @@ def find_sqlalchemy_class(given: object) -> type[SQLAlchemyCaller] | None:
 def _list_binds(session: Session) -> set[Engine | Connection]:
     if is_instance(session, "flask_sqlalchemy.session", "Session"):
         return set(sys.modules["flask"].current_app.extensions["sqlalchemy"].engines.values())
-    return set(filter(None, (session.bind, *getattr(session, "binds", {}).values())))
+    return set(filter(None, (session.bind, *list_model_binds(session))))
 
 
 def _is_sharded(session: Session) -> bool:

@@ -20,7 +20,7 @@ from syncpoint.kafka import Kafka
 from syncpoint.participants.kafka.outbox_insert import MAX_ROWS_PER_INSERT, encode_transaction
 from syncpoint.participants.kafka.outbox_table import CREATE
 from syncpoint.participants.memory import Memory
-from tests.integration.kafka.caller_connections import Caller, resolve
+from tests.integration.kafka.caller_connections import ORM_KINDS, Caller, resolve
 from tests.support.participants.kafka.outbox import UNREACHABLE_BROKER
 from tests.support.servers.postgres import query
 
@@ -181,6 +181,8 @@ async def joined_object_equals_plain_send(caller, url):
         await caller.enlist_driver()
         await caller.send("a", key="k")
         await resolve(caller.events.send("orders", "a", key="k"))
+        if caller.kind in ORM_KINDS:
+            await resolve(caller.connection.commit())
         return encode_transaction(current().id)
 
     async def swallow_invalid_record():

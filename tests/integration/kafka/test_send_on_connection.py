@@ -22,6 +22,7 @@ from syncpoint.postgres import PostgreSQL
 from tests.integration.kafka.caller_connections import (
     CALLERS,
     DRIVERS,
+    ORM_KINDS,
     SESSIONS,
     Caller,
     enter,
@@ -322,6 +323,53 @@ async def test_object_of_participant_has_joined(url, kind, method, has_engine):
 
         await caller.run_global(send, unenlisted_work="refuse")
     assert read_values(url) == ["joined"]
+
+
+@pytest.mark.parametrize("ending", ["rollback", "rollback commit", "close", ""])
+@pytest.mark.parametrize("kind", long_except(ORM_KINDS, SESSIONS[-1], "psycopg-sync-core"))
+async def test_joined_record_without_commit_aborts_under_strict(url, kind, ending):
+    async with open_caller(kind, url, auto_enlist="strict") as caller:
+
+        async def send():
+            await caller.send("discarded")
+            for method in ending.split():
+                await resolve(getattr(caller.connection, method)())
+
+        with pytest.raises(TransactionAborted, match=r"rolled back|uncommitted|not committed"):
+            await caller.run_global(send)
+    assert not read_values(url)
+
+
+@pytest.mark.parametrize("kind", long_except(ORM_KINDS, SESSIONS[-1], "psycopg-sync-core"))
+async def test_joined_record_of_rolled_back_savepoint_needs_no_commit(url, kind):
+    async with open_caller(kind, url, auto_enlist="strict") as caller:
+
+        async def send():
+            async with caller.transaction():
+                await caller.send("kept")
+            savepoint = await resolve(caller.connection.begin_nested())
+            await caller.send("discarded")
+            await resolve(savepoint.rollback())
+
+        await caller.run_global(send)
+    assert read_values(url) == ["kept"]
+
+
+async def test_joined_record_in_rolled_back_savepoint_of_other_session_aborts(url):
+    async with open_caller(SESSIONS[0], url, auto_enlist="strict") as caller:
+
+        async def send():
+            with Session(caller.connection.bind) as other:
+                other.connection()
+                savepoint = other.begin_nested()
+                await caller.send("undone")
+                savepoint.rollback()
+            await caller.execute(WRITE)
+            caller.connection.commit()
+
+        with pytest.raises(TransactionAborted, match="undid that work too"):
+            await caller.run_global(send)
+    assert_stored(url, [], 0)
 
 
 @pytest.mark.parametrize("policy", ["warn", "refuse", "allow"])

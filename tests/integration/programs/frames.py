@@ -357,12 +357,12 @@ class Frame:
 
     @contextmanager
     def on_send_through(self, node, execution):
-        """In a global transaction it equals `send()`. Elsewhere the record is its session's."""
+        """The record is a write of its session, also in a global transaction."""
         handle = self.find_handle(node)
         with self.using(handle, flushes=False), self.on_send(node, execution) as effect:
             effect.kind = "joined record" if self.is_active else "plain record"
             yield
-        if handle.is_own and (self.is_late or not self.is_active):
+        if handle.is_own:
             effect.handle = handle
             effect.state = State.SENT
             handle.effects.append(effect)
