@@ -178,6 +178,7 @@ class KafkaEnvironment:
             "SHOP_URL": self.shop.url,
             "BILLING_URL": self.billing.url,
             "KAFKA_SERVERS": self.brokers.bootstrap_servers,
+            "RUN_KAFKA": "1",
         }
 
     def deaths(self) -> list[str]:

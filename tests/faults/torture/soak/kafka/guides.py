@@ -29,7 +29,7 @@ database = participant("default", name="billing")"""
 
 def write_services(directory: Path) -> None:
     files = dict(page.snippets(page.guide("postgresql-and-kafka")))
-    shop = _replace_database(files["shop.py"], "shop", _SHOP_DATABASE)
+    shop = _add_relay(_replace_database(files["shop.py"], "shop", _SHOP_DATABASE))
     borrowed = _find_definitions("fastapi", "get_session", "Session", "Key", "handle_error")
     (directory / "shop.py").write_text("\n\n".join([_SHOP_IMPORTS, shop, *borrowed]))
     billing = _replace_database(files["billing.py"], "billing", _BILLING_DATABASE)
@@ -44,7 +44,18 @@ def find_script(start: str) -> str:
 
 
 def _replace_database(code: str, name: str, replacement: str) -> str:
-    line = f'database = PostgreSQL("{name}", url)'
+    return _replace_line(code, f'database = PostgreSQL("{name}", url)', replacement)
+
+
+def _add_relay(code: str) -> str:
+    """Use the lifespan that runs the relay, so that each fault of the shop also affects one."""
+    blocks = page.blocks(page.guide("consuming"), "python")
+    (lifespan,) = (block for block in blocks if "RUN_KAFKA" in block)
+    line = "app = FastAPI(lifespan=lifespan)"
+    return _replace_line(code, line, f"{lifespan}\n{line}")
+
+
+def _replace_line(code: str, line: str, replacement: str) -> str:
     assert line in code, f"the guide no longer has the line {line}"
     return code.replace(line, replacement)
 
