@@ -45,6 +45,7 @@ DRIVER_TESTS = (
     "tests/integration/kafka/test_aiokafka_compat.py",
     "tests/integration/kafka/test_kafka_participant.py",
     "tests/integration/kafka/test_record_bytes.py",
+    "tests/integration/kafka/test_send_on_connection.py",
     "tests/integration/etcd/test_client.py",
     "tests/integration/stores/test_check_servers.py",
     "tests/integration/sqlite/test_sqlite_log.py",
