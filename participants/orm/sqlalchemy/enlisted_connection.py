@@ -399,26 +399,23 @@ class ConnectionGuard(Guard):
             elif not self._had_writes.pop(name, True) and command == "rollback":
                 handle.has_uncommitted_writes = False
         elif is_write_statement(self.connection, statement) or self._has_function_written():
-            self._note_write()
-
-    def _note_write(self) -> None:
-        if self.mode is EnlistMode.STRICT and not self.handle.has_uncommitted_writes:
-            self.transaction.before_commit(self._reject_uncommitted)
-        if self._scope.savepoint_owners:  # the write may have waited behind a SAVEPOINT
-            self._mark_interleaved()
-        self.handle.has_uncommitted_writes = True
-        self.shared.write_count += 1
-        if not self.transaction.blocking:
-            if self._writer is None:
-                self.transaction.before_commit(self.reject_running_writer)
-            self._writer = asyncio.current_task()
+            if self.mode is EnlistMode.STRICT and not handle.has_uncommitted_writes:
+                self.transaction.before_commit(self._reject_uncommitted)
+            if self._scope.savepoint_owners:  # the write may have waited behind a SAVEPOINT
+                self._mark_interleaved()
+            handle.has_uncommitted_writes = True
+            self.shared.write_count += 1
+            if not self.transaction.blocking:
+                if self._writer is None:
+                    self.transaction.before_commit(self.reject_running_writer)
+                self._writer = asyncio.current_task()
 
     def before_direct_write(self) -> None:
-        """Count a write that bypasses SQLAlchemy as this connection's, which must commit it."""
+        """Count an INSERT that bypasses SQLAlchemy as this connection's, which must commit it."""
         if self.mode in AUTOMATIC:
             if not self.connection.in_transaction():  # or `rollback()` would not reach the handle
                 self.connection.begin()
-            self._note_write()
+            self._track_writes("INSERT")
 
     def after_direct_write(self) -> None:
         """Consider the savepoints that other connections have set since `before_direct_write`."""
