@@ -370,7 +370,7 @@ def join_connection(connection: Connection, lock: Any = None) -> ConnectionGuard
     transaction, participant = found
     database: SQLDatabase = participant._sql_database()
     scope = _require_api(transaction, participant, connection.dialect)
-    session = state.session and state.session()
+    session = state.session() if state.session else None
     if session is not None and session.bind is connection:
         reject_lost_settings(transaction, session)
     proxy = _get_proxy(connection)
