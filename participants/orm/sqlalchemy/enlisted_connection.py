@@ -410,6 +410,18 @@ class ConnectionGuard(Guard):
                     self.transaction.before_commit(self.reject_running_writer)
                 self._writer = asyncio.current_task()
 
+    def before_direct_write(self) -> None:
+        """Count an INSERT that bypasses SQLAlchemy as this connection's, which must commit it."""
+        if self.mode in AUTOMATIC:
+            if not self.connection.in_transaction():  # or `rollback()` would not reach the handle
+                self.connection.begin()
+            self._track_writes("INSERT")
+
+    def after_direct_write(self) -> None:
+        """Consider the savepoints that other connections have set since `before_direct_write`."""
+        if self.mode in AUTOMATIC:
+            self._mark_interleaved()
+
     def note_error(self, error: BaseException) -> None:
         self._end_statement()
         self.shared.last_error = error
