@@ -170,7 +170,7 @@ async def _fetch_on(
     coordinator: Coordinator, outbox: Outbox, query: str, connection: object, *, is_async: bool
 ) -> Any:
     events: Any = coordinator.participant(outbox.name)
-    return await events._sender.fetch(connection, query, is_async=is_async)
+    return await events._connection_sender.fetch(connection, query, is_async=is_async)
 
 
 def _build_queries(coordinator: Coordinator, connection: object) -> list[tuple[Outbox, str]]:

@@ -40,7 +40,7 @@ def list_held(coordinator: Coordinator) -> list[str]:
     held["unreleased locks"] = len(engine.releasing)
     # A request to a stalled service outlasts its transaction until its own timeout.
     for participant in engine.participants.values():
-        if hasattr(sender := getattr(participant, "_sender", None), "pools"):
+        if sender := getattr(participant, "_sender", None):
             held["HTTP connections"] += sum(pool.slots_in_use for pool in sender.pools.values())
     return _describe(held)
 
