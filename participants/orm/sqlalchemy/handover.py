@@ -147,12 +147,14 @@ class SessionCheckpoint:
         self._resume_block: Callable[[], None] = lambda: None
         self._values: dict[InstanceState[Any], dict[str, Any]] = {}
         self._instances: list[object] = []  # a state does not keep its object alive
-        changed = (inspect(instance) for instance in session.dirty if session.is_modified(instance))
-        self.changes = len(session.new) + len(session.deleted)
-        self.changes += sum(not _is_only_change(state, removed) for state in changed)
-        if self.changes:
-            for instance in session.new:
-                ObjectState.of(inspect(instance)).added_to = ref(session)
+        self.changes = 0
+        for instance in session.new:
+            ObjectState.of(inspect(instance)).added_to = ref(session)
+            self.changes += 1
+        if session.identity_map:
+            changed = (inspect(each) for each in session.dirty if session.is_modified(each))
+            self.changes += len(session.deleted)
+            self.changes += sum(not _is_only_change(state, removed) for state in changed)
         self._state = SessionState.of(session)
         abort = self._state.abort
         self._has_read = has_read or (abort is not None and abort.has_read)
