@@ -7,9 +7,11 @@ While any old snapshot is open, vacuum keeps the published rows, and a search fr
 visits all of them. It cannot simply begin after the last published row, because transactions do not
 commit in the order of their ids. The floor therefore rises in three steps:
 
-1. Read the highest id. A transaction that has drawn a lower one already holds a lock on the table.
-2. If every such lock's holder has an xid, take a new xid, which is higher than theirs.
-3. Once all lower xids have ended, no lower id can appear: the ids up to that one are *settled*.
+1. Read the highest id. A transaction that has drawn a lower one already holds a lock on the table
+   or its sequence, and keeps it until its commit is visible, also while it is prepared.
+2. If every such lock's holder has an xid, note those xids, and take a new one, which is higher.
+3. Once a snapshot is past the new xid and lists none of the noted ones as running, no lower id can
+   appear: the ids up to that one are *settled*. Other transactions do not delay this.
 
 The floor is the first id that is unpublished or not settled. It is forgotten when the server, the
 table or its sequence is replaced. An occasional search from the beginning finds rows that were
@@ -22,9 +24,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from ..outbox import TABLE, UNBLOCKED_ROWS, fetch_rows
+from ..outbox_table import SEQUENCE
 
 MIN_ID = -(2**63)
 MIN_STEP = 1000
@@ -43,7 +46,8 @@ _MAY_READ_SOURCE = "SELECT has_function_privilege('pg_postmaster_start_time()', 
 # Returns no row if ids are not drawn in order, or if the role may not list locks.
 _INSPECT = f"""
 SELECT {SOURCE.format(table=f"'{TABLE}'", sequence="seqrelid")},
-       txid_snapshot_xmin(txid_current_snapshot()),
+       txid_snapshot_xmax(txid_current_snapshot()),
+       ARRAY(SELECT txid_snapshot_xip(txid_current_snapshot())),
        (SELECT id FROM {UNBLOCKED_ROWS} ORDER BY id LIMIT 1),
        (SELECT id {_ROWS} AND cardinality(%(ids)s::bigint[]) > 0 ORDER BY id DESC LIMIT 1)
   FROM pg_catalog.pg_sequence
@@ -53,14 +57,34 @@ SELECT {SOURCE.format(table=f"'{TABLE}'", sequence="seqrelid")},
    AND has_function_privilege('pg_catalog.pg_lock_status()', 'EXECUTE')
 """
 
+# pg_locks is not read atomically, but it lists each lock that is held throughout. If PREPARE has
+# moved only some of a writer's locks, the writer at worst seems to have no xid, and none is taken.
 _TAKE_XID = f"""
+WITH writers AS (
+    SELECT array_agg(transactionid::text::bigint)
+           FILTER (WHERE locktype = 'transactionid' AND mode = 'ExclusiveLock') AS xids
+      FROM pg_catalog.pg_locks GROUP BY virtualtransaction
+    HAVING bool_or(
+           mode = 'RowExclusiveLock' AND relation IN ('{TABLE}'::regclass, (SELECT {SEQUENCE}))
+       AND database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database()))
+)
 SELECT (SELECT id {_ROWS} ORDER BY id DESC LIMIT 1),
-       CASE WHEN txid_current_if_assigned() IS NULL AND NOT EXISTS (
-           SELECT FROM pg_catalog.pg_locks WHERE pid IS NOT NULL GROUP BY virtualtransaction
-           HAVING bool_or(relation = '{TABLE}'::regclass AND mode = 'RowExclusiveLock')
-              AND NOT bool_or(locktype = 'transactionid' AND mode = 'ExclusiveLock')
-       ) THEN txid_current() END
+       CASE WHEN txid_current_if_assigned() IS NULL
+             AND NOT EXISTS (SELECT FROM writers WHERE xids IS NULL) THEN txid_current() END,
+       ARRAY(SELECT unnest(xids) FROM writers)
 """
+
+
+class _PendingStep(NamedTuple):
+    """The results of the first two steps. The writers' xids have 32 bits, without the epoch."""
+
+    last_id: int
+    xid: int
+    writers: frozenset[int]
+
+    def is_settled(self, xmax: int, running: list[int]) -> bool:
+        """Return whether all the writers have ended, given a snapshot."""
+        return xmax > self.xid and self.writers.isdisjoint(xid % 2**32 for xid in running)
 
 
 class OutboxFloor:
@@ -77,8 +101,7 @@ class OutboxFloor:
         self._source = source
         self._floor = MIN_ID
         self._first_unsettled = MIN_ID
-        self._pending: tuple[int, int] | None = None
-        """The id and the xid from the first two steps."""
+        self._pending: _PendingStep | None = None
 
     @property
     def current(self) -> tuple[int, str]:
@@ -120,17 +143,17 @@ class OutboxFloor:
             self._full_search_at = now + FULL_SEARCH_SECONDS
             parameters["floor"] = MIN_ID
         rows = await fetch_rows(connection, _INSPECT, parameters) if self._may_read_source else []
-        source, oldest_xid, first, newest = rows[0] if rows else ("", 0, None, None)
+        source, xmax, running, first, newest = rows[0] if rows else ("", 0, [], None, None)
         if source != self._source or (first is not None and first < self._floor):
             self._reset(source)
-        if self._pending is not None and oldest_xid > self._pending[1]:
-            self._first_unsettled = self._pending[0] + 1
+        if self._pending is not None and self._pending.is_settled(xmax, running):
+            self._first_unsettled = self._pending.last_id + 1
             self._pending = None
         self._floor = self._first_unsettled if first is None else min(first, self._first_unsettled)
         is_behind = max(self._last_read, newest or 0) >= self._first_unsettled + MIN_STEP
         has_rows = first is not None or newest is not None
         if is_behind and has_rows and self._pending is None:
-            ((last, xid),) = await fetch_rows(connection, _TAKE_XID, parameters)
+            ((last, xid, writers),) = await fetch_rows(connection, _TAKE_XID, parameters)
             if last is not None and xid is not None:
-                self._pending = last, xid
+                self._pending = _PendingStep(last, xid, frozenset(writers))
         return self._floor

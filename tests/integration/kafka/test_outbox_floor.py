@@ -143,6 +143,24 @@ async def test_row_that_commits_late_is_published(outbox, state):
     assert await outbox.relay.once() == 1
 
 
+@pytest.mark.parametrize("state", ["savepoint", "prepared later", "only drew its id"])
+async def test_floor_waits_for_a_writer_whose_locks_change(outbox, state):
+    await outbox.publish()
+    with psycopg.connect(outbox.database, autocommit=True) as late:
+        late.execute("BEGIN; SELECT txid_current(); SAVEPOINT inner_block")
+        if state == "only drew its id":
+            change = outbox.insert_sql(late.execute(NEXT_ID).fetchone()[0])
+        else:
+            late.execute(outbox.insert_sql())
+            change = "RELEASE inner_block" if state == "savepoint" else "PREPARE TRANSACTION 'late'"
+        await outbox.publish(2000)
+        late.execute(change)
+        await outbox.publish(1000)
+        late.execute("COMMIT PREPARED 'late'" if state == "prepared later" else "COMMIT")
+    assert await outbox.relay._needs_round()
+    assert await outbox.relay.once() == 1
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(
     "restart", [f"TRUNCATE {TABLE} RESTART IDENTITY", f"ALTER TABLE {TABLE} ALTER id RESTART"]
