@@ -23,6 +23,8 @@ from syncpoint.coordinator.errors import (
 )
 
 from ..outbox import (
+    PLANNER_SETTINGS,
+    ROWS_OF_ROUND,
     SELECT_BY_ID,
     TABLE,
     Outbox,
@@ -49,8 +51,7 @@ _DELETE_INTENT = f"""
 WITH intent AS (
     DELETE FROM {TABLE} WHERE participant = %(intent)s AND id = 0 AND topic = %(key)s RETURNING id
 )
-DELETE FROM {TABLE}
- WHERE participant = %(participant)s AND id = ANY (%(ids)s::bigint[])
+DELETE FROM {ROWS_OF_ROUND}
    AND EXISTS (SELECT FROM intent)
 RETURNING id
 """
@@ -180,6 +181,7 @@ class BatchPublisher:
             connection = await self._outbox._connect()
             with self._outbox.translate_errors():
                 parameters = {**self._names, "key": batch.key, "ids": ids}
+                await fetch_rows(connection, f"SELECT {PLANNER_SETTINGS}", {})
                 await fetch_rows(connection, _DELETE_INTENT, parameters)
         self._unfinished = None
 

@@ -34,6 +34,8 @@ SELECT convert_to(nspname, 'UTF8'), pg_class.oid::bigint,
 _MEASURE = """
 SET TRANSACTION ISOLATION LEVEL READ COMMITTED, READ ONLY;
 SET LOCAL lock_timeout = '100ms';
+SET LOCAL enable_sort = off;
+SET LOCAL jit = off;
 SELECT count(*), coalesce(sum(size), 0)
   FROM (SELECT coalesce(octet_length(key), 0) + coalesce(octet_length(value), 0) AS size
           FROM {table} WHERE participant = {participant} AND id >= '{floor:d}'

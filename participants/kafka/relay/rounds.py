@@ -42,6 +42,7 @@ from ..outbox import (
     LOCK,
     OTHER_TABLES_FIX,
     PEEK,
+    PLANNER_SETTINGS,
     SELECT_BY_ID,
     OutboxRow,
     describe_other_tables,
@@ -338,7 +339,8 @@ class Relay:
     async def _try_lock(self, connection: Any) -> bool:
         # Each statement must see all that the lock's previous holder committed.
         await connection.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
-        ((has_lock,),) = await fetch_rows(connection, LOCK, {"participant": self._kafka.name})
+        parameters = {"participant": self._kafka.name}
+        ((has_lock, *_),) = await fetch_rows(connection, f"{LOCK}, {PLANNER_SETTINGS}", parameters)
         return bool(has_lock)
 
     async def _warn_of_other_tables(self, connection: Any) -> None:

@@ -1,0 +1,120 @@
+"""The recurring statements on the outbox read no more than their work needs, in any table state."""
+
+from __future__ import annotations
+
+from collections import Counter
+from math import inf
+
+import psycopg
+import pytest
+
+from syncpoint.participants.kafka import outbox
+from syncpoint.participants.kafka.outbox import fetch_rows
+from syncpoint.participants.kafka.relay import batches, outbox_floor, probe, rounds, waits
+from tests.support.marks import long
+from tests.support.participants.kafka.outbox import TABLE, Shop, create_outbox_table, rows
+from tests.support.servers.postgres import query
+from tests.support.table_states import STATES, reads_sql, table_state
+
+READS = reads_sql(TABLE)
+SMALL, LARGE = 3000, 9000
+ROUNDS_TO_CACHE_PLANS = 12
+
+
+def insert(database, topic, count):
+    columns = f"{TABLE} (participant, topic, value)"
+    values = f"'events', '{topic}', repeat('x', 100)::bytea"
+    query(database, f"INSERT INTO {columns} SELECT {values} FROM generate_series(1, {count})")
+
+
+def count_reads(database, statement):
+    with psycopg.connect(database) as connection:
+        connection.execute(statement)
+        return connection.execute(READS).fetchone()[0]
+
+
+@pytest.fixture
+def reads(monkeypatch):
+    """The most rows and index entries that one execution of each statement has read."""
+    most = Counter()
+
+    async def fetch_and_count(connection, statement, parameters):
+        ((before, _),) = await fetch_rows(connection, READS, {})
+        result = await fetch_rows(connection, statement, parameters)
+        ((after, _),) = await fetch_rows(connection, READS, {})
+        most[statement] = max(most[statement], after - before)
+        return result
+
+    for module in (outbox, batches, outbox_floor, probe, rounds, waits):
+        monkeypatch.setattr(module, "fetch_rows", fetch_and_count)
+    return most
+
+
+@pytest.mark.parametrize("state", STATES)
+@pytest.mark.parametrize("server", ["database", long("stock_database")])
+async def test_round_reads_no_more_in_a_larger_backlog(
+    request, server, state, broker, topic, reads, monkeypatch
+):
+    monkeypatch.setattr(outbox_floor, "FULL_SEARCH_SECONDS", inf)
+    database = create_outbox_table(request.getfixturevalue(server), ordered=True)
+    shop = Shop(database, broker.bootstrap_servers)
+    relay = shop.relay(round_interval=0)
+    relay._is_polling = True  # each `once` is one poll of `run`
+
+    async def measure(count):
+        reads.clear()
+        insert(database, topic, count)
+        for moment in ("probe of a backlog", "probe after a backlog"):
+            statement = relay._probe._build_query(*relay._probe._location, 500)
+            reads[moment] = count_reads(database, statement)
+            await relay.once()
+        assert not rows(database)
+        return reads.copy()
+
+    insert(database, topic, 3)
+    with table_state(database, state, TABLE):
+        async with shop.coordinator:
+            for _ in range(ROUNDS_TO_CACHE_PLANS):
+                insert(database, topic, 1)
+                assert await relay.once()
+            small, large = await measure(SMALL), await measure(LARGE)
+    assert large[outbox.PEEK] >= 500
+    slack = outbox_floor.MIN_STEP
+    assert not {each: count for each, count in large.items() if count > small[each] + slack}
+
+
+@pytest.mark.parametrize("state", STATES)
+async def test_status_reads_a_backlog_once_and_monitoring_only_its_start(database, state, reads):
+    table = Shop(create_outbox_table(database, ordered=True)).events._outbox
+    insert(database, "orders", 3)
+    with table_state(database, state, TABLE):
+        for count in (SMALL, LARGE):
+            insert(database, f"orders-{count}", count)
+            backlog = await table.backlog()
+            first_rows, _ = await waits.inspect_rows(table, [each.first_id for each in backlog])
+            assert len(first_rows) == len(backlog)
+            assert reads.pop(outbox.COUNT) == len(rows(database))
+            assert max(reads.values()) < 10
+            assert count_reads(database, outbox.COUNT_FIRST.format("'events'", 100)) == 100
+            assert count_reads(database, waits._FIRST_ROW.format("'events'")) == 1
+
+
+def test_search_does_not_compare_each_row_with_each_waiting_topic(database):
+    def count_rows(node):
+        handled = sum(value for key, value in node.items() if key.startswith("Rows Removed"))
+        own = (node["Actual Rows"] + handled) * node["Actual Loops"]
+        return own + sum(map(count_rows, node.get("Plans", ())))
+
+    def measure(count):
+        create_outbox_table(database)
+        values = f"'events', 'tenant-' || n % {count} FROM generate_series(1, 20000) AS n"
+        query(database, f"INSERT INTO {TABLE} (participant, topic) SELECT {values}")
+        query(database, f"ANALYZE {TABLE}")
+        held = {"topics": [f"tenant-{number}" for number in range(count)], "ids": [2] * count}
+        parameters = {"participant": "events", "floor": 0, "rows": 500, "bytes": 10**6, **held}
+        with psycopg.connect(database) as connection:
+            assert [row[0] for row in connection.execute(outbox.PEEK, parameters)] == [1]
+            explain = f"EXPLAIN (ANALYZE, FORMAT JSON) {outbox.PEEK}"
+            return count_rows(connection.execute(explain, parameters).fetchone()[0][0]["Plan"])
+
+    assert measure(500) < 2 * measure(1)
