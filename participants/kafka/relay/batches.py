@@ -128,6 +128,10 @@ class BatchPublisher:
                 await self._decide(batch, None)
             raise
 
+    def forget(self) -> None:
+        """Leave the batch that `find` returned to another relay, also if this one is cancelled."""
+        self._unfinished = None
+
     async def abandon(self) -> None:
         """Cancel the current batch unless it was sent, and remove its intent if possible.
 

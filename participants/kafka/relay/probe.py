@@ -36,18 +36,19 @@ SET TRANSACTION ISOLATION LEVEL READ COMMITTED, READ ONLY;
 SET LOCAL lock_timeout = '100ms';
 SET LOCAL enable_sort = off;
 SET LOCAL jit = off;
-SELECT count(*), coalesce(sum(size), 0)
-  FROM (SELECT coalesce(octet_length(key), 0) + coalesce(octet_length(value), 0) AS size
+SELECT count(*), coalesce(sum(size), 0), coalesce(min(id), 0)
+  FROM (SELECT id, coalesce(octet_length(key), 0) + coalesce(octet_length(value), 0) AS size
           FROM {table} WHERE participant = {participant} AND id >= '{floor:d}'
          ORDER BY id LIMIT {rows:d}) AS first
 HAVING NOT EXISTS (SELECT FROM {table} WHERE participant = {intent} AND id = 0)"""
 
 
 class PendingRows(NamedTuple):
-    """The number of the first unpublished rows, and the bytes of their keys and values."""
+    """The first unpublished rows: their count, bytes of keys and values, and lowest id."""
 
     rows: int
     size: int
+    first_id: int
 
 
 class OutboxProbe:

@@ -9,7 +9,7 @@ A round leaves out the topics that `TopicInspector` finds unwritable. A broker c
 the round, so topics share a round only if they depend on the same brokers for having a leader.
 
 Several relays may run. Only one at a time publishes a participant's rows, and another takes over
-when it stops.
+when it stops; see `standby`.
 """
 
 from __future__ import annotations
@@ -50,9 +50,8 @@ from ..outbox import (
     parse_rows,
 )
 from ..participant import Kafka
-from .batches import (
-    BatchPublisher,
-)
+from . import standby
+from .batches import BatchPublisher
 from .outbox_floor import OutboxFloor
 from .pace import ROUND_INTERVAL, RoundPace
 from .probe import OutboxProbe
@@ -142,6 +141,7 @@ class Relay:
         if not isinstance(rows_max, int) or rows_max < 1:
             raise ConfigurationError(f"rows_max is {rows_max!r}: it must be an int of at least 1")
         self._pace = RoundPace(round_interval)
+        self._standby = standby.Standby(ACTIVE_SECONDS)
         self._coordinator = coordinator
         self._kafka = events
         self._outbox = events._outbox
@@ -177,6 +177,9 @@ class Relay:
         is one read-only request. A change of the relay's `search_path` or of the table's row
         security may take effect ten seconds late.
 
+        A relay that sees another one publish stands by, and polls four times a second. It takes
+        over when a row stays for two polls and for the rest of `round_interval`.
+
         Raises:
             TransactionError: The coordinator is closed.
         """
@@ -198,7 +201,8 @@ class Relay:
         async def wait() -> None:
             # Polls continue during a long interval, because a full round does not wait for it.
             collecting = min(self._pace.seconds_to_wait(clock()), ROUND_INTERVAL)
-            await asyncio.sleep(max(delay * slowdown, collecting))
+            interval = standby.POLL_INTERVAL if self._standby.is_standing_by(clock()) else delay
+            await asyncio.sleep(max(interval * slowdown, collecting))
 
         def report(error: Exception, failures: int) -> None:
             nonlocal slowdown
@@ -259,10 +263,20 @@ class Relay:
         if self._blocked or self._waits.topics:
             return True  # their rows may be below the floor, and only a round releases them
         pending = await self._probe.measure(self._max_rows)
-        if pending is None or pending.rows >= self._max_rows or pending.size >= MAX_BYTES:
+        if pending is None:
             return True
+        is_full = pending.rows >= self._max_rows or pending.size >= MAX_BYTES
+        if self._defers(pending.first_id if pending.rows else None, may_collect=not is_full):
+            return False
         now = asyncio.get_running_loop().time()
-        return pending.rows > 0 and not self._pace.seconds_to_wait(now)
+        return is_full or (pending.rows > 0 and not self._pace.seconds_to_wait(now))
+
+    def _defers(self, first_id: int | None, *, may_collect: bool) -> bool:
+        """Note the first row that is ready, and return True if it is left to another relay."""
+        now = asyncio.get_running_loop().time()
+        self._standby.observe(first_id, now, self.held)
+        interval = self._pace.interval if may_collect else 0
+        return self._polling_task is asyncio.current_task() and self._standby.defers(now, interval)
 
     async def _publish_pending(self) -> int:
         published = 0
@@ -321,6 +335,9 @@ class Relay:
                     # An unfinished batch comes first, since its rows may already have been sent.
                     batch = await self._batches.find(connection)
                     if batch is not None:
+                        if batch.rows and self._defers(batch.rows[0].id, may_collect=False):
+                            self._batches.forget()
+                            return []
                         send = self._resend_rows
                     else:
                         send = self._send_rows
@@ -334,6 +351,7 @@ class Relay:
                         batch = await self._batches.create(connection, rows)
             # The intent has committed by now, so that the next relay finds it after a crash.
             if await self._batches.publish(batch, send) and batch.rows:
+                self._standby.take_over()
                 return batch.rows
 
     async def _try_lock(self, connection: Any) -> bool:
@@ -367,21 +385,23 @@ class Relay:
         _reject_malformed(rows)
         size = sum(len(row.record.key or b"") + len(row.record.value or b"") for row in rows)
         is_partial = len(rows) < rows_max and size < MAX_BYTES
-        if not rows or (is_partial and await self._lets_rows_collect(rows)):
-            return []
+        is_retry = bool(rows) and any(each.id == rows[0].id for each in self._blocked.values())
+        if not is_retry:  # retries have their own backoff, and would starve the other topics
+            if self._defers(rows[0].id if rows else None, may_collect=is_partial) or not rows:
+                return []
+            if is_partial and await self._lets_rows_collect():
+                return []
+            self._standby.take_over()
         health = await self._inspect(rows)
         brokers = health[rows[0].topic].sole_replicas
         chosen = [row for row in rows if health[row.topic].sole_replicas == brokers]
         self._is_caught_up = is_partial and len(chosen) == len(rows) and not self._blocked
         return [self._route(row, health[row.topic]) for row in chosen]
 
-    async def _lets_rows_collect(self, rows: Sequence[OutboxRow]) -> bool:
+    async def _lets_rows_collect(self) -> bool:
         """Return True if the rows of a partial round must wait, to share a round with more."""
         if not self._is_paced():
             return False
-        blocked = self._blocked.get(rows[0].topic)
-        if blocked is not None and blocked.id == rows[0].id:
-            return False  # retries have their own backoff, and would starve the other topics
         manager = await self._kafka._connected_manager()
         reuses_ids = await manager.id_pool.is_available()
         return not self._pace.try_start(asyncio.get_running_loop().time(), reuses_ids=reuses_ids)

@@ -14,7 +14,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from syncpoint import Coordinator
 from syncpoint.kafka import Kafka, Relay
-from syncpoint.participants.kafka.relay import pace, probe, rounds
+from syncpoint.participants.kafka.relay import pace, probe, rounds, standby
 from syncpoint.participants.kafka.relay.batches import intent_participant
 from syncpoint.postgres import PostgreSQL
 from tests.support.marks import long
@@ -172,6 +172,29 @@ async def test_polls_are_rounds_without_a_valid_probe(start, database, monkeypat
         query(database, f"ALTER TABLE {TABLE} ENABLE ROW LEVEL SECURITY")
     async with start() as relay:
         assert relay.rounds == relay.polls
+
+
+@pytest.mark.parametrize("has_probe", [True, False])
+async def test_relay_stands_by_until_the_other_misses_a_round(start, write, monkeypatch, has_probe):
+    monkeypatch.setattr(probe, "LIFETIME_SECONDS", inf if has_probe else 0)
+    monkeypatch.setattr(pace, "MAX_BURST_ROUNDS", 1)
+    monkeypatch.setattr(rounds, "ACTIVE_SECONDS", inf)
+    monkeypatch.setattr(standby, "POLL_INTERVAL", 0.01)
+    monkeypatch.setattr(standby, "ROUND_SECONDS", inf)
+    async with start(round_interval=3600) as relay:
+        for _ in range(2):  # the second row waits for the interval
+            write()
+            await relay.count_after_polls()
+        await until(Relay(relay._coordinator, relay._kafka).once)
+        await relay.count_after_polls()
+        relay._pace = pace.RoundPace(0)
+        write()
+        rounds_before = relay.rounds
+        rounds_after, published = await relay.count_after_polls()
+        assert published == 1
+        assert (rounds_after == rounds_before) == has_probe
+        monkeypatch.setattr(standby, "ROUND_SECONDS", 0)
+        await until(lambda: relay.published == 2)
 
 
 async def test_once_beside_run_does_not_let_rows_collect(start, write, monkeypatch):

@@ -10,6 +10,7 @@ import pytest
 from syncpoint import ConfigurationError, Coordinator
 from syncpoint.kafka import Kafka, Relay, run_consumers
 from syncpoint.participants.kafka.relay.pace import RoundPace
+from syncpoint.participants.kafka.relay.standby import Standby
 from syncpoint.postgres import PostgreSQL
 from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.virtual_time import virtual_clock
@@ -46,6 +47,26 @@ def test_pace_limits_rounds_of_a_busy_minute_but_not_sparse_ones(interval, reuse
     pace = RoundPace(interval)
     assert sum(pace.try_start(poll / 10, reuses_ids=reuses_ids) for poll in range(600)) == rounds
     assert all(pace.try_start(now, reuses_ids=reuses_ids) for now in (80, 80.1, 90, 100))
+
+
+@pytest.mark.parametrize(("interval", "takeover"), [(0, 1.25), (0.15, 1.25), (1, 2.25)])
+def test_standby_takes_over_when_the_first_row_stays(interval, takeover):
+    standby = Standby(50)
+    standby.observe(1, 0)
+    for poll in range(1, 20):
+        now = poll / 4
+        standby.observe(1 + min(poll, 4), now)  # the other relay stops after a second
+        assert standby.defers(now, interval) == (now < takeover)
+
+
+@pytest.mark.parametrize("cause", ["late commit", "held row", "own round"])
+def test_single_relay_does_not_stand_by_when_the_first_row_changes(cause):
+    standby = Standby(50)
+    standby.observe(5, 0)
+    if cause == "own round":
+        standby.take_over()
+    standby.observe(4 if cause == "late commit" else 6, 1, [5] if cause == "held row" else [])
+    assert not standby.is_standing_by(1)
 
 
 @pytest.mark.parametrize("interval", [-1, "1", True, float("nan"), float("inf")])
