@@ -11,6 +11,10 @@ The targets are 0.8 of 0.7.0's CPU when idle, 0.7 with a row every two seconds, 
 rows a second, where the median time to a reader must stay under 150 ms. Needs Linux.
 
 `--by-hand` replaces the release with the hand-written relay of `benchmarks.whole_path`.
+
+`--drain 200000` compares the CPU for a backlog instead; the target is 1.3 with `--by-hand`.
+`--drain 1000000 --old-snapshot` runs only this source, with an empty table's statistics and behind
+an open snapshot. It prints the rate and the relay's memory for each tenth, which must stay even.
 """
 
 from __future__ import annotations
@@ -25,6 +29,7 @@ import sys
 import time
 import uuid
 from contextlib import ExitStack
+from pathlib import Path
 from typing import NamedTuple
 
 import psycopg
@@ -40,6 +45,7 @@ BUSY_RATE = 100
 SPARSE_RATE = 0.5
 READ_TIMEOUT = 60.0
 BY_HAND = "by hand"
+WARM_UP_ROWS = 20_000
 
 
 async def run_relay(servers: str, url: str) -> None:
@@ -54,6 +60,7 @@ async def run_plain_relay(servers: str, url: str) -> None:
     from benchmarks.whole_path.services import run_relay_by_hand  # a release lacks it
 
     with psycopg.connect(url) as connection:
+        connection.execute("CREATE INDEX ON syncpoint_outbox (id)")  # its own table's primary key
         connection.execute("CREATE VIEW outbox AS TABLE syncpoint_outbox")
     print("open", flush=True)
     await run_relay_by_hand(servers, url)
@@ -124,6 +131,49 @@ class MeasuredRelay:
             elapsed = time.monotonic() - began
             return RelayCost((self._read_cpu_seconds(writer) - before) / elapsed, lags)
 
+    async def drain(self, count: int, *, old_snapshot: bool = False) -> float:
+        """Return the CPU seconds for a backlog of records with 200 bytes."""
+        from tests.support.table_states import table_state
+
+        column, value = (", ordered", ", true") if self._is_ordered else ("", "")
+        insert = (
+            f"INSERT INTO syncpoint_outbox (participant, topic, key, value{column}) "
+            f"SELECT 'events', %s, n::text::bytea, repeat('x', 200)::bytea{value} "
+            "FROM generate_series(0, %s::int - 1) AS n"
+        )
+        topic = self._brokers.create_topic(uuid.uuid4().hex, 1)
+        servers = self._brokers.bootstrap_servers
+        options = {"isolation_level": "read_committed", "auto_offset_reset": "earliest"}
+        async with (
+            await psycopg.AsyncConnection.connect(self._url) as writer,
+            AIOKafkaConsumer(topic, bootstrap_servers=servers, **options) as reader,
+        ):
+            with ExitStack() as states:
+                for state in ("empty statistics", "old snapshot") if old_snapshot else ():
+                    states.enter_context(table_state(self._url, state, "syncpoint_outbox"))
+                await writer.execute(insert, [topic, count])
+                await writer.commit()
+                before = self._read_cpu_seconds(writer)
+                await self._read_backlog(reader, count, prints_tenths=old_snapshot)
+                return self._read_cpu_seconds(writer) - before
+
+    async def _read_backlog(
+        self, reader: AIOKafkaConsumer, count: int, *, prints_tenths: bool
+    ) -> None:
+        read = 0
+        for tenth in range(1, 11):
+            began, first, end = time.monotonic(), read, count * tenth // 10
+            while read < end:
+                found = await reader.getmany(timeout_ms=READ_TIMEOUT * 1000, max_records=end - read)
+                assert found, f"row {read} did not arrive"
+                for record in found.popitem()[1]:
+                    assert int(record.key) == read, f"read row {int(record.key)} instead of {read}"
+                    read += 1
+            if prints_tenths:
+                rate = (read - first) / (time.monotonic() - began)
+                megabytes = self._read_memory_bytes() / 1e6
+                print(f"{read} rows: {rate:.0f} a second, {megabytes:.0f} MB", flush=True)
+
     async def _insert_rows(self, writer: psycopg.AsyncConnection, times: list[float]) -> None:
         column, value = (", ordered", ", true") if self._is_ordered else ("", "")
         insert = (
@@ -133,6 +183,10 @@ class MeasuredRelay:
         for number, due in enumerate(times):
             await asyncio.sleep(due - time.monotonic())
             await writer.execute(insert, [self._topic, b"%d %f" % (number, time.monotonic())])
+
+    def _read_memory_bytes(self) -> int:
+        pages = int(Path(f"/proc/{self._pids[0]}/statm").read_text().split()[1])
+        return pages * os.sysconf("SC_PAGE_SIZE")
 
     def _read_cpu_seconds(self, writer: psycopg.AsyncConnection) -> float:
         from syncpoint._bench.workload import servers_cpu_seconds
@@ -170,26 +224,44 @@ async def compare(relays: list[MeasuredRelay], seconds: float) -> None:
     print_row("100 rows a second", *[await relay.measure(BUSY_RATE, seconds) for relay in relays])
 
 
+async def compare_drains(relays: list[MeasuredRelay], count: int) -> None:
+    for relay in relays:
+        await relay.drain(WARM_UP_ROWS)
+    old, new = [await relay.drain(count) for relay in relays]
+    print(f"| a backlog of {count} rows | {old:.1f} s | {new:.1f} s | {new / old:.2f} |")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--release", default="0.7.0", help="the baseline")
     parser.add_argument("--by-hand", dest="release", action="store_const", const=BY_HAND)
     parser.add_argument("--seconds", type=float, default=30, help="for each measurement")
     parser.add_argument("--max-prepared-transactions", type=int, default=64)
+    parser.add_argument("--drain", type=int, metavar="ROWS", help="measure a backlog")
+    parser.add_argument("--old-snapshot", action="store_true", help="with --drain")
     parser.add_argument("--relay", nargs=2, help=argparse.SUPPRESS)
     options = parser.parse_args()
+    if options.old_snapshot and not options.drain:
+        parser.error("--old-snapshot needs --drain ROWS")
     if options.relay:
         run = run_plain_relay if options.release == BY_HAND else run_relay
         asyncio.run(run(*options.relay))
         return
     with Brokers() as brokers, ExitStack() as stack:
+        if options.old_snapshot:
+            relay = MeasuredRelay(stack, brokers, None, options.max_prepared_transactions)
+            asyncio.run(relay.drain(options.drain, old_snapshot=True))
+            return
         relays = [
             MeasuredRelay(stack, brokers, release, options.max_prepared_transactions)
             for release in (options.release, None)
         ]
         print("CPU of the relay and PostgreSQL, and the median time to a reader\n")
         print(f"| traffic | {options.release} | this source | ratio of CPU |\n|---|---|---|---|")
-        asyncio.run(compare(relays, options.seconds))
+        if options.drain:
+            asyncio.run(compare_drains(relays, options.drain))
+        else:
+            asyncio.run(compare(relays, options.seconds))
 
 
 if __name__ == "__main__":

@@ -13,6 +13,7 @@ import random
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
+import msgspec
 from aiokafka.structs import RecordMetadata
 
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
@@ -95,6 +96,11 @@ class BranchProducer:
     def limit_retries(self, seconds: float) -> None:
         """Fail once a partition has been unwritable for `seconds`, instead of at the deadline."""
         self._sender.retry_limit = seconds
+
+    def raise_batch_size(self, size: int) -> None:
+        """Let new batches grow to `size` bytes, but not beyond the limit for a request."""
+        size = min(max(size, self._options.max_batch_size), self._options.max_request_size)
+        self._options = msgspec.structs.replace(self._options, max_batch_size=size)
 
     @property
     def unwritable_topic(self) -> str | None:

@@ -40,6 +40,13 @@ INT64_MAX = 2**63 - 1
 MAX_LINGER_MS = 60_000
 
 
+class DefaultLimit(int):
+    """The default of a limit. A relay may exceed it, unlike the same number from the user."""
+
+
+BATCH_SIZE = DefaultLimit(16_384)
+
+
 class ProducerOptions(msgspec.Struct, frozen=True):
     """Batching and partitioning options. Sizes are in bytes.
 

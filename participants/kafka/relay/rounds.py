@@ -50,17 +50,20 @@ from ..outbox import (
     parse_rows,
 )
 from ..participant import Kafka
+from ..producer.records import DefaultLimit
 from . import standby
 from .batches import BatchPublisher
 from .outbox_floor import OutboxFloor
 from .pace import ROUND_INTERVAL, RoundPace
 from .probe import OutboxProbe
-from .topic_health import TopicHealth, TopicInspector
+from .topic_health import TopicHealth, TopicInspector, fetch_batch_limit
 from .waits import TopicWaits
 
 logger = logging.getLogger("syncpoint.relay")
 
-MAX_ROWS = 500
+MAX_ROWS = DefaultLimit(500)
+MAX_BACKLOG_ROWS = 4000
+BACKLOG_BATCH_SIZE = 256 * 1024
 MAX_BYTES = 4 * 1024 * 1024
 MIN_POLL_INTERVAL = 0.02
 MAX_POLL_INTERVAL = 0.5
@@ -109,7 +112,8 @@ class Relay:
     Args:
         coordinator: The coordinator, which must be open while the relay runs.
         events: A Kafka participant of `coordinator`, in mode `outbox`.
-        rows_max: Maximum number of records per transaction.
+        rows_max: Maximum number of records per transaction. Unless it is set, consecutive full
+            rounds double it, up to 4,000.
         progress: Called after each transaction with the number of records it published.
         round_interval: The average seconds between the rounds of `run` that are not full. Rows
             collect meanwhile, but a full round and the first rounds after an idle time do not wait.
@@ -281,7 +285,9 @@ class Relay:
     async def _publish_pending(self) -> int:
         published = 0
         rows_max = self._max_rows
+        clock = asyncio.get_running_loop().time
         while True:
+            started_at = clock()
             try:
                 rows = await self._publish_with_retry(rows_max)
             except asyncio.CancelledError:
@@ -297,14 +303,21 @@ class Relay:
                 else:  # bisect to find the row
                     rows_max = len(rejected.suspects) // 2
                 continue
-            self._retry_cutoff = asyncio.get_running_loop().time()
+            self._retry_cutoff = clock()
             if not rows:
                 return published
             published += len(rows)
-            rows_max = min(2 * rows_max, self._max_rows)
+            rows_max = self._next_limit(rows_max, len(rows), clock() - started_at)
             self._note_published(rows)
             if self._is_paced() and self._is_caught_up and self._pace.interval:
                 return published
+
+    def _next_limit(self, limit: int, published: int, seconds: float) -> int:
+        """Return the next round's limit on rows, given the last round's limit and result."""
+        has_time = seconds < self._coordinator._require_engine().settings.timeout / 4
+        may_grow = isinstance(self._max_rows, DefaultLimit) and has_time
+        grown = min(2 * published, MAX_BACKLOG_ROWS) if may_grow else 0
+        return max(min(2 * limit, self._max_rows), grown)
 
     async def _publish_with_retry(self, rows_max: int) -> Sequence[OutboxRow]:
         """Repeat a round that an unanswered request aborts, for as long as one round may take."""
@@ -385,11 +398,12 @@ class Relay:
         _reject_malformed(rows)
         size = sum(len(row.record.key or b"") + len(row.record.value or b"") for row in rows)
         is_partial = len(rows) < rows_max and size < MAX_BYTES
+        may_collect = is_partial and len(rows) < self._max_rows
         is_retry = bool(rows) and any(each.id == rows[0].id for each in self._blocked.values())
         if not is_retry:  # retries have their own backoff, and would starve the other topics
-            if self._defers(rows[0].id if rows else None, may_collect=is_partial) or not rows:
+            if self._defers(rows[0].id if rows else None, may_collect=may_collect) or not rows:
                 return []
-            if is_partial and await self._lets_rows_collect():
+            if may_collect and await self._lets_rows_collect():
                 return []
             self._standby.take_over()
         health = await self._inspect(rows)
@@ -489,6 +503,10 @@ class Relay:
         # A single pass has no later poll, so it also waits for a new topic or leader to be ready.
         extra_seconds = 0.0 if self._is_polling else self._kafka._connection_config.request_timeout
         producer.limit_retries(PARTITION_RETRY_SECONDS + extra_seconds)
+        if len(rows) > MAX_ROWS and isinstance(self._kafka._options.max_batch_size, DefaultLimit):
+            cluster = await self._kafka._connect_cluster()
+            limit = await fetch_batch_limit(cluster, {row.topic for row in rows})
+            producer.raise_batch_size(min(limit, BACKLOG_BATCH_SIZE))
         try:
             for row in rows:
                 await self._send(row)

@@ -151,3 +151,19 @@ async def _fetch_min_in_sync(
         for result in response.results
         for config in result.configs
     }
+
+
+async def fetch_batch_limit(cluster: KafkaCluster, topics: Collection[str]) -> int:
+    """Return the bytes of a batch that all these topics accept, or 0 if the ACLs hide a limit."""
+    names = ["max.message.bytes", "segment.bytes"]
+    request = requests.describe_configs(requests.TOPIC, list(topics), names)
+    response = await cluster.request_any_broker(request)
+    limits = [
+        int(config.value or 0)
+        for result in response.results
+        for config in result.configs
+        if config[0] in names
+    ]
+    if len(limits) < len(names) * len(topics):
+        return 0
+    return min(limits) // 2  # compression can enlarge a batch

@@ -5,16 +5,28 @@ from __future__ import annotations
 from collections import Counter
 from math import inf
 
+import msgspec
 import psycopg
 import pytest
 
+from syncpoint.kafka import Relay
 from syncpoint.participants.kafka import outbox
 from syncpoint.participants.kafka.outbox import fetch_rows
+from syncpoint.participants.kafka.producer.records import Batch
 from syncpoint.participants.kafka.relay import batches, outbox_floor, probe, rounds, waits
 from tests.support.marks import long
-from tests.support.participants.kafka.outbox import TABLE, Shop, create_outbox_table, rows
+from tests.support.participants.kafka.outbox import (
+    QUICK,
+    TABLE,
+    Shop,
+    check_exactly_once,
+    create_outbox_table,
+    rows,
+)
+from tests.support.servers.kafka import new_topic, read_written
 from tests.support.servers.postgres import query
 from tests.support.table_states import STATES, reads_sql, table_state
+from tests.support.waiting import PATIENCE
 
 READS = reads_sql(TABLE)
 SMALL, LARGE = 3000, 9000
@@ -118,3 +130,42 @@ def test_search_does_not_compare_each_row_with_each_waiting_topic(database):
             return count_rows(connection.execute(explain, parameters).fetchone()[0][0]["Plan"])
 
     assert measure(500) < 2 * measure(1)
+
+
+@pytest.mark.parametrize(
+    ("relay_options", "options", "topic_limit", "sizes", "batch_limit"),
+    [
+        ({}, {}, 10**6, [500, 1000, 1500], 262_144),
+        ({}, {}, 60_000, [500, 1000, 1500], 30_000),
+        ({}, {"max_batch_size": 16_384}, 10**6, [500, 1000, 1500], 16_384),
+        ({"rows_max": 500}, {}, 10**6, [500] * 6, 16_384),
+    ],
+    ids=["defaults", "narrow topic", "max_batch_size", "rows_max"],
+)
+async def test_full_rounds_grow_within_the_limits_that_are_set(
+    database, broker, monkeypatch, relay_options, options, topic_limit, sizes, batch_limit
+):
+    def note_size(batch, *arguments, build=Batch._build):
+        batch_sizes.append(batch.size())
+        return build(batch, *arguments)
+
+    batch_sizes, round_sizes = [], []
+    monkeypatch.setattr(Batch, "_build", note_size)
+    topic = new_topic(broker, max_message_bytes=topic_limit)
+    settings = msgspec.structs.replace(QUICK, timeout=PATIENCE)
+    shop = Shop(
+        create_outbox_table(database), broker.bootstrap_servers, settings=settings, **options
+    )
+    query(
+        database,
+        f"INSERT INTO {TABLE} (participant, topic, key, value) SELECT 'events', '{topic}', "
+        "'key', lpad(n::text, 200)::bytea FROM generate_series(0, 2999) AS n",
+    )
+    async with shop.coordinator:
+        await Relay(
+            shop.coordinator, shop.events, progress=round_sizes.append, **relay_options
+        ).once()
+    assert round_sizes == sizes
+    assert batch_limit * 0.9 < max(batch_sizes) <= batch_limit
+    await check_exactly_once(shop.servers, topic, [("key", number) for number in range(3000)])
+    assert len(await read_written(shop.servers, topic)) == 3000  # no round was aborted
