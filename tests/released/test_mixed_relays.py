@@ -1,0 +1,74 @@
+"""A relay of 0.8.0, which never stands by, runs beside a current one."""
+
+from __future__ import annotations
+
+import asyncio
+
+import psycopg
+import pytest
+
+from syncpoint.kafka import Relay
+from tests.released import versions
+from tests.support.participants.kafka.outbox import (
+    Shop,
+    check_exactly_once,
+    create_outbox_table,
+    running_relay,
+    until_published,
+)
+from tests.support.servers.postgres import new_log
+from tests.support.waiting import PATIENCE
+
+RELAY = """
+import asyncio, sys
+from syncpoint import Coordinator
+from syncpoint.kafka import Kafka, Relay
+from syncpoint.postgres import PostgreSQL
+
+log, database, servers = sys.argv[1:]
+ledger = PostgreSQL("ledger", database)
+events = Kafka("events", servers, mode="outbox", outbox=ledger)
+
+async def main():
+    rounds = asyncio.Queue()
+    async with Coordinator(log, cluster="shop", participants=[ledger, events]) as shop:
+        task = asyncio.create_task(Relay(shop, events, progress=rounds.put_nowait).run())
+        for _ in range(10):
+            await rounds.get()
+        task.cancel()
+        await asyncio.wait([task])
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("server", ["stock_database", "database"])
+async def test_relays_of_two_releases_publish_once_and_in_order(
+    request, v0_8_0, postgres_server, broker, topic, tmp_path, server
+):
+    log = new_log(postgres_server)
+    database = create_outbox_table(request.getfixturevalue(server), ordered=True)
+    shop = Shop(database, broker.bootstrap_servers, log=log, ordered=True)
+    program = "-c", RELAY, log, database, shop.servers
+    sent = []
+
+    async def send(connection, count):
+        async with connection.transaction():
+            for _ in range(count):
+                await shop.events.send(topic, b"%d" % len(sent), b"key", connection=connection)
+                sent.append(("key", len(sent)))
+
+    async with (
+        asyncio.timeout(PATIENCE),
+        shop.coordinator,
+        running_relay(Relay(shop.coordinator, shop.events)),
+        await psycopg.AsyncConnection.connect(database) as connection,
+    ):
+        old = asyncio.create_task(asyncio.to_thread(versions.run, v0_8_0, *program, cwd=tmp_path))
+        while not old.done():
+            await send(connection, 20)
+        await old
+        await send(connection, 2000)
+        await until_published(database)
+    await check_exactly_once(shop.servers, topic, sent)
