@@ -9,7 +9,7 @@ A round leaves out the topics that `TopicInspector` finds unwritable. A broker c
 the round, so topics share a round only if they depend on the same brokers for having a leader.
 
 Several relays may run. Only one at a time publishes a participant's rows, and another takes over
-when it stops.
+when it stops; see `standby`.
 """
 
 from __future__ import annotations
@@ -42,6 +42,7 @@ from ..outbox import (
     LOCK,
     OTHER_TABLES_FIX,
     PEEK,
+    PLANNER_SETTINGS,
     SELECT_BY_ID,
     OutboxRow,
     describe_other_tables,
@@ -49,18 +50,20 @@ from ..outbox import (
     parse_rows,
 )
 from ..participant import Kafka
-from .batches import (
-    BatchPublisher,
-)
+from ..producer.records import DefaultLimit
+from . import standby
+from .batches import BatchPublisher
 from .outbox_floor import OutboxFloor
 from .pace import ROUND_INTERVAL, RoundPace
 from .probe import OutboxProbe
-from .topic_health import TopicHealth, TopicInspector
+from .topic_health import TopicHealth, TopicInspector, fetch_batch_limit
 from .waits import TopicWaits
 
 logger = logging.getLogger("syncpoint.relay")
 
-MAX_ROWS = 500
+MAX_ROWS = DefaultLimit(500)
+MAX_BACKLOG_ROWS = 4000
+BACKLOG_BATCH_SIZE = 256 * 1024
 MAX_BYTES = 4 * 1024 * 1024
 MIN_POLL_INTERVAL = 0.02
 MAX_POLL_INTERVAL = 0.5
@@ -109,7 +112,8 @@ class Relay:
     Args:
         coordinator: The coordinator, which must be open while the relay runs.
         events: A Kafka participant of `coordinator`, in mode `outbox`.
-        rows_max: Maximum number of records per transaction.
+        rows_max: Maximum number of records per transaction. Unless it is set, consecutive full
+            rounds double it, up to 4,000.
         progress: Called after each transaction with the number of records it published.
         round_interval: The average seconds between the rounds of `run` that are not full. Rows
             collect meanwhile, but a full round and the first rounds after an idle time do not wait.
@@ -141,6 +145,7 @@ class Relay:
         if not isinstance(rows_max, int) or rows_max < 1:
             raise ConfigurationError(f"rows_max is {rows_max!r}: it must be an int of at least 1")
         self._pace = RoundPace(round_interval)
+        self._standby = standby.Standby(ACTIVE_SECONDS)
         self._coordinator = coordinator
         self._kafka = events
         self._outbox = events._outbox
@@ -176,6 +181,9 @@ class Relay:
         is one read-only request. A change of the relay's `search_path` or of the table's row
         security may take effect ten seconds late.
 
+        A relay that sees another one publish stands by, and polls four times a second. It takes
+        over when a row stays for two polls and for the rest of `round_interval`.
+
         Raises:
             TransactionError: The coordinator is closed.
         """
@@ -197,7 +205,8 @@ class Relay:
         async def wait() -> None:
             # Polls continue during a long interval, because a full round does not wait for it.
             collecting = min(self._pace.seconds_to_wait(clock()), ROUND_INTERVAL)
-            await asyncio.sleep(max(delay * slowdown, collecting))
+            interval = standby.POLL_INTERVAL if self._standby.is_standing_by(clock()) else delay
+            await asyncio.sleep(max(interval * slowdown, collecting))
 
         def report(error: Exception, failures: int) -> None:
             nonlocal slowdown
@@ -258,15 +267,27 @@ class Relay:
         if self._blocked or self._waits.topics:
             return True  # their rows may be below the floor, and only a round releases them
         pending = await self._probe.measure(self._max_rows)
-        if pending is None or pending.rows >= self._max_rows or pending.size >= MAX_BYTES:
+        if pending is None:
             return True
+        is_full = pending.rows >= self._max_rows or pending.size >= MAX_BYTES
+        if self._defers(pending.first_id if pending.rows else None, may_collect=not is_full):
+            return False
         now = asyncio.get_running_loop().time()
-        return pending.rows > 0 and not self._pace.seconds_to_wait(now)
+        return is_full or (pending.rows > 0 and not self._pace.seconds_to_wait(now))
+
+    def _defers(self, first_id: int | None, *, may_collect: bool) -> bool:
+        """Note the first row that is ready, and return True if it is left to another relay."""
+        now = asyncio.get_running_loop().time()
+        self._standby.observe(first_id, now, self.held)
+        interval = self._pace.interval if may_collect else 0
+        return self._polling_task is asyncio.current_task() and self._standby.defers(now, interval)
 
     async def _publish_pending(self) -> int:
         published = 0
         rows_max = self._max_rows
+        clock = asyncio.get_running_loop().time
         while True:
+            started_at = clock()
             try:
                 rows = await self._publish_with_retry(rows_max)
             except asyncio.CancelledError:
@@ -282,14 +303,21 @@ class Relay:
                 else:  # bisect to find the row
                     rows_max = len(rejected.suspects) // 2
                 continue
-            self._retry_cutoff = asyncio.get_running_loop().time()
+            self._retry_cutoff = clock()
             if not rows:
                 return published
             published += len(rows)
-            rows_max = min(2 * rows_max, self._max_rows)
+            rows_max = self._next_limit(rows_max, len(rows), clock() - started_at)
             self._note_published(rows)
             if self._is_paced() and self._is_caught_up and self._pace.interval:
                 return published
+
+    def _next_limit(self, limit: int, published: int, seconds: float) -> int:
+        """Return the next round's limit on rows, given the last round's limit and result."""
+        has_time = seconds < self._coordinator._require_engine().settings.timeout / 4
+        may_grow = isinstance(self._max_rows, DefaultLimit) and has_time
+        grown = min(2 * published, MAX_BACKLOG_ROWS) if may_grow else 0
+        return max(min(2 * limit, self._max_rows), grown)
 
     async def _publish_with_retry(self, rows_max: int) -> Sequence[OutboxRow]:
         """Repeat a round that an unanswered request aborts, for as long as one round may take."""
@@ -320,6 +348,9 @@ class Relay:
                     # An unfinished batch comes first, since its rows may already have been sent.
                     batch = await self._batches.find(connection)
                     if batch is not None:
+                        if batch.rows and self._defers(batch.rows[0].id, may_collect=False):
+                            self._batches.forget()
+                            return []
                         send = self._resend_rows
                     else:
                         send = self._send_rows
@@ -333,12 +364,14 @@ class Relay:
                         batch = await self._batches.create(connection, rows)
             # The intent has committed by now, so that the next relay finds it after a crash.
             if await self._batches.publish(batch, send) and batch.rows:
+                self._standby.take_over()
                 return batch.rows
 
     async def _try_lock(self, connection: Any) -> bool:
         # Each statement must see all that the lock's previous holder committed.
         await connection.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
-        ((has_lock,),) = await fetch_rows(connection, LOCK, {"participant": self._kafka.name})
+        parameters = {"participant": self._kafka.name}
+        ((has_lock, *_),) = await fetch_rows(connection, f"{LOCK}, {PLANNER_SETTINGS}", parameters)
         return bool(has_lock)
 
     async def _warn_of_other_tables(self, connection: Any) -> None:
@@ -365,21 +398,24 @@ class Relay:
         _reject_malformed(rows)
         size = sum(len(row.record.key or b"") + len(row.record.value or b"") for row in rows)
         is_partial = len(rows) < rows_max and size < MAX_BYTES
-        if not rows or (is_partial and await self._lets_rows_collect(rows)):
-            return []
+        may_collect = is_partial and len(rows) < self._max_rows
+        is_retry = bool(rows) and any(each.id == rows[0].id for each in self._blocked.values())
+        if not is_retry:  # retries have their own backoff, and would starve the other topics
+            if self._defers(rows[0].id if rows else None, may_collect=may_collect) or not rows:
+                return []
+            if may_collect and await self._lets_rows_collect():
+                return []
+            self._standby.take_over()
         health = await self._inspect(rows)
         brokers = health[rows[0].topic].sole_replicas
         chosen = [row for row in rows if health[row.topic].sole_replicas == brokers]
         self._is_caught_up = is_partial and len(chosen) == len(rows) and not self._blocked
         return [self._route(row, health[row.topic]) for row in chosen]
 
-    async def _lets_rows_collect(self, rows: Sequence[OutboxRow]) -> bool:
+    async def _lets_rows_collect(self) -> bool:
         """Return True if the rows of a partial round must wait, to share a round with more."""
         if not self._is_paced():
             return False
-        blocked = self._blocked.get(rows[0].topic)
-        if blocked is not None and blocked.id == rows[0].id:
-            return False  # retries have their own backoff, and would starve the other topics
         manager = await self._kafka._connected_manager()
         reuses_ids = await manager.id_pool.is_available()
         return not self._pace.try_start(asyncio.get_running_loop().time(), reuses_ids=reuses_ids)
@@ -467,6 +503,10 @@ class Relay:
         # A single pass has no later poll, so it also waits for a new topic or leader to be ready.
         extra_seconds = 0.0 if self._is_polling else self._kafka._connection_config.request_timeout
         producer.limit_retries(PARTITION_RETRY_SECONDS + extra_seconds)
+        if len(rows) > MAX_ROWS and isinstance(self._kafka._options.max_batch_size, DefaultLimit):
+            cluster = await self._kafka._connect_cluster()
+            limit = await fetch_batch_limit(cluster, {row.topic for row in rows})
+            producer.raise_batch_size(min(limit, BACKLOG_BATCH_SIZE))
         try:
             for row in rows:
                 await self._send(row)
