@@ -30,8 +30,13 @@ MIN_SECRET_LENGTH = 3
 MIN_EMBEDDED_LENGTH = 6
 """A shorter secret is masked only as a whole word, since it occurs in other words by chance."""
 MAX_DEPTH = 64
+MAX_MASKED_CHARACTERS = 2**17
+"""A longer message is truncated, since masking it would block the event loop."""
+TRUNCATED_CHARACTERS = 2000
+_TRUNCATION = "… [truncated]"
 _ELLIPSIS = "…"
 
+_NEVER_ESCAPED = re.compile(r"[A-Za-z0-9_.-]++")
 _WORD = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+")
 _SECRET_WORDS = frozenset({"pass", "pin", "otp", "cvv", "cvc", "ssn", "jwt", "dsn", "auth"})
 _GENERIC_WORDS = frozenset({"code", "number", "value", "header"})
@@ -74,6 +79,13 @@ _ASSIGNED_VALUE = re.compile(
     r"""b?"(?:\\.|[^"\\\n])*"?|b?'(?:\\.|[^'\\\n])*'?|\w*+[(\[{][^)\]}\n]*+[)\]}]?[^\s&,;)}'"]*"""
     r"""|\d{4}(?: \d{3,6})+\b|[^\s&,;)}'"]+"""
 )
+# Every secret that the patterns above can find follows a match of one of these two.
+_SECRET_PREFIX = re.compile(
+    r":/|syncpoint_[0-9a-f]{12}_|(?i:password=|bearer |authorization: |cookie: )|Basic "
+)
+_ASSIGNED_NAME = re.compile(
+    r"""(?<![\w-])[\w-]{3,64}+(?=['"=)]| ?[:=] ?b?['"]|(?<=-[Kk]ey):|(?<=-[Tt]oken):)"""
+)
 
 
 def is_secret(name: object, value: object = "") -> bool:
@@ -110,7 +122,7 @@ def names_password(name: str) -> bool:
 
 def may_contain_password(text: str) -> bool:
     """Return whether any part of the text may be a password, even if the text is malformed."""
-    has_secret = "@" in text or names_password(text) or mask_passwords(text) != text
+    has_secret = "@" in text or names_password(text) or mask_in_text(text) != text
     return has_secret or _INVALID_PORT.search(text) is not None or is_secret_address(text)
 
 
@@ -140,11 +152,30 @@ def mask_passwords(message: str, known: Iterable[str] = ()) -> str:
         known: Passwords to mask wherever they appear.
 
     Returns:
-        The message, with `***` for each secret.
+        The message, with `***` for each secret. A very long message is truncated.
     """
     for password in sorted(filter(None, known), key=len, reverse=True):
         message = message.replace(password, MASK)
-    return mask_in_text(message, url=_MALFORMED_URL_PASSWORD)
+    return mask_in_text(limit_message(message), url=_MALFORMED_URL_PASSWORD)
+
+
+def limit_message(message: str) -> str:
+    """Truncate a message that is too long to mask."""
+    if len(message) <= MAX_MASKED_CHARACTERS:
+        return message
+    return _truncate(message, message[:TRUNCATED_CHARACTERS])
+
+
+def _truncate(message: str, head: str) -> str:
+    """Return `head`, the start of a message, up to the first place where a secret may begin.
+
+    Masking `head` would miss a secret that only later text identifies, such as the `@` of a URL.
+    The message's end is not kept either, because it may be the rest of a long secret.
+    """
+    if prefix := _SECRET_PREFIX.search(head):
+        head = head[: prefix.start()]
+    ends = (name.end() for name in _ASSIGNED_NAME.finditer(head) if is_secret(name[0]))
+    return head[: next(ends, None)] + _TRUNCATION + ("\n" if message.endswith("\n") else "")
 
 
 def mask_in_text(text: str, mask: str = MASK, url: re.Pattern[str] = _URL_PASSWORD) -> str:
@@ -250,41 +281,49 @@ class SecretMasker:
     def mask_text(self, text: str) -> str:
         """Mask known secrets, passwords in URLs, and values that follow a secret name."""
         if text not in self._masked:
-            masked = self._mask_known(text) if self._secrets else text
+            masked = self._mask_known(text, len(text)) if self._secrets else text
             self._masked[text] = mask_in_text(masked, VALUE_MASK)
         return self._masked[text]
 
     def mask_message(self, text: str) -> str:
-        """Mask like `mask_text`, and also passwords in malformed URLs, which errors quote."""
+        """Mask like `mask_text`, and also passwords in malformed URLs, which errors quote.
+
+        A very long message is truncated.
+        """
+        if len(text) > MAX_MASKED_CHARACTERS:
+            return _truncate(text, self._mask_known(text, TRUNCATED_CHARACTERS))
         return mask_in_text(self.mask_text(text), VALUE_MASK, _MALFORMED_URL_PASSWORD)
 
     def _add(self, secret: str) -> None:
         if len(secret) < MIN_SECRET_LENGTH or secret in self._secrets or not secret.strip("* "):
             return
         self._masked.clear()
-        escaped = (repr(secret)[1:-1], json.dumps(secret)[1:-1], " ".join(secret.split()))
-        encoded = secret.encode(errors="replace")
-        quoted = (quote(encoded), quote(encoded, ""), quote_plus(encoded))
-        forms = {secret, *escaped, *quoted, repr(encoded)[2:-1]}
+        forms = {secret}
+        if not _NEVER_ESCAPED.fullmatch(secret):
+            escaped = (repr(secret)[1:-1], json.dumps(secret)[1:-1], " ".join(secret.split()))
+            encoded = secret.encode(errors="replace")
+            quoted = (quote(encoded), quote(encoded, ""), quote_plus(encoded))
+            forms.update(escaped, quoted, [repr(encoded)[2:-1]])
         if (match := _PREFIXED_SECRET.fullmatch(secret)) and match[3]:
             forms.add(match[3])
-        if (digits := re.sub("[ -]", "", secret)).isdigit():  # a card number
+        if (digits := secret.replace(" ", "").replace("-", "")).isdigit():  # a card number
             forms.add(digits)
         for form in forms:
             if len(form) >= MIN_SECRET_LENGTH:
                 self._secrets.add(form)
                 self._lengths.setdefault(form[:MIN_SECRET_LENGTH], set()).add(len(form))
 
-    def _mask_known(self, text: str) -> str:
+    def _mask_known(self, text: str, stop: int) -> str:
+        """Return the text before `stop`. A secret that continues beyond it is masked too."""
         parts = []
         position = 0
-        for start in range(len(text) - MIN_SECRET_LENGTH + 1):
+        for start in range(stop):
             lengths = self._lengths.get(text[start : start + MIN_SECRET_LENGTH])
             if lengths and (end := self._find_end(text, start, lengths)) > position:
                 if start >= position:
                     parts += [text[position:start], VALUE_MASK]
                 position = end
-        return "".join([*parts, text[position:]])
+        return "".join([*parts, text[position:stop]])
 
     def _find_end(self, text: str, start: int, lengths: set[int]) -> int:
         """Return the end of the longest secret at `start`, or 0 if there is none."""

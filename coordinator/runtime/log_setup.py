@@ -46,7 +46,7 @@ from string import Formatter
 from typing import Any, Literal
 
 from ..model import Branch, TransactionId, Xid
-from ..passwords import mask_passwords
+from ..passwords import limit_message, mask_passwords
 from ..sanitize import dump_safe_json, escape_text, get_error_message
 from .frames import get_package, is_syncpoint_frame, is_user_frame
 
@@ -111,8 +111,9 @@ def log_event(
     if logger.isEnabledFor(level):
         error = fields.pop("exc_info", None)
         if isinstance(error, BaseException) and not isinstance(error, MaskedTraceback):
-            trace = "".join(traceback.format_exception(error)).rstrip()
-            error = error if (masked := mask_passwords(trace)) == trace else MaskedTraceback(masked)
+            parts = traceback.format_exception(error)
+            masked = mask_passwords("".join(map(limit_message, parts)).rstrip())
+            error = error if masked == "".join(parts).rstrip() else MaskedTraceback(masked)
         text = _EscapedMessage(message) if arguments else escape_text(mask_passwords(message))
         extra = {"what": what} | {name: _mask(value) for name, value in fields.items()}
         write = partial(logger.log, level, text, *map(_mask, arguments), exc_info=error)
