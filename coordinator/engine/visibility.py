@@ -19,10 +19,18 @@ import logging
 import math
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
+from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from ..errors import CoordinatorClosed
-from ..log.base import PAGE_SIZE, CompletionRecord, DecisionRecord, Log, RecordUnreadable
+from ..log.base import (
+    PAGE_SIZE,
+    CompletionRecord,
+    DecisionRecord,
+    Log,
+    RangeScanLog,
+    RecordUnreadable,
+)
 from ..members.cluster import LOG_ACCESS_ERRORS
 from ..model import Branch, BranchId, MemberId, TransactionId, id_floor, id_time_ms
 from ..runtime.log_setup import log_transaction
@@ -42,7 +50,11 @@ POLL_SECONDS = 0.5
 LINGER_SECONDS = 5.0
 """How long a commit is polled without a waiter, so that repeated short waits count as one."""
 WARN_AFTER_SECONDS = 10.0
+MAX_SCANS = 4
+MIN_SKIPPED_MS = 10_000
+"""A poll skips the longest periods between its commits, whose keys an old snapshot may keep."""
 
+_LAST_ID_MS = 2**48 - 1
 _KAFKA_IDENTITIES = ("kafka:", "kafka-outbox:")
 _POSTGRESQL_IDENTITY = "postgresql:"
 
@@ -341,7 +353,10 @@ async def scan_unfinished(log: Log, first_ms: int, last_ms: int) -> list[Decisio
     records: list[DecisionRecord] = []
     after: TransactionId | None = id_floor(first_ms)
     while after is not None and id_time_ms(after) <= last_ms:
-        page = await log.scan(after, PAGE_SIZE)
+        if isinstance(log, RangeScanLog) and 0 <= last_ms < _LAST_ID_MS:
+            page = await log.scan_before(id_floor(last_ms + 1), after, PAGE_SIZE)
+        else:
+            page = await log.scan(after, PAGE_SIZE)
         records += [record for record in page.records if isinstance(record, DecisionRecord)]
         after = page.after
     return records
@@ -353,8 +368,19 @@ async def _read_records(
     """Return at least the unfinished records of these transactions."""
     if len(transactions) > 1:
         times = [id_time_ms(transaction) for transaction in transactions]
-        records = await scan_unfinished(log, min(times), max(times))
-        return {record.transaction: record for record in records}
+        return {
+            record.transaction: record
+            for period in _choose_periods(times)
+            for record in await scan_unfinished(log, *period)
+        }
     with suppress(RecordUnreadable):
         return {each: (await log.read(each)).record for each in transactions}
     return {}
+
+
+def _choose_periods(times: Collection[int]) -> list[tuple[int, int]]:
+    """Return up to `MAX_SCANS` closed periods that cover these times."""
+    gaps = [gap for gap in pairwise(sorted(times)) if gap[1] - gap[0] > MIN_SKIPPED_MS]
+    longest = sorted(gaps, key=lambda gap: gap[0] - gap[1])[: MAX_SCANS - 1]
+    bounds = sorted([min(times), *(time for gap in longest for time in gap), max(times)])
+    return list(zip(bounds[::2], bounds[1::2], strict=True))

@@ -493,7 +493,7 @@ class LogMaintenance(Protocol):
     async def attempts(self, space: str, after: str, limit: int) -> Mapping[str, KeyAttempt]:
         """Return up to `limit` attempts in a key space whose keys follow `after`, in key order.
 
-        An empty `after` starts at the beginning.
+        An empty `after` starts at the beginning. Only the last page is shorter than `limit`.
         """
 
     async def find_key(self, transaction: TransactionId) -> str:
@@ -573,6 +573,16 @@ class Log(DecisionLog, LogMaintenance, FreezableLog, Journal, Protocol):
     @property
     def home(self) -> LogLocation | None:
         """The database of a `ColocatedLog`, once it is known. None for every other log."""
+
+
+@runtime_checkable
+class RangeScanLog(Protocol):
+    """A log in which a scan without an upper bound may visit many deleted keys."""
+
+    async def scan_before(
+        self, before: TransactionId, after: TransactionId, limit: int
+    ) -> RecordPage:
+        """Return up to `limit` unfinished records between two ids, in id order."""
 
 
 @runtime_checkable

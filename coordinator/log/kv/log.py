@@ -361,6 +361,12 @@ class KeyValueLog(ABC):
             self._require_open(), after, limit, unfinished_only=unfinished_only
         )
 
+    async def scan_before(
+        self, before: TransactionId, after: TransactionId, limit: int
+    ) -> RecordPage:
+        store = self._require_open()
+        return await records.scan(store, after, limit, unfinished_only=True, before=before)
+
     async def finish(self, completions: Sequence[CompletionRecord]) -> None:
         if completions:
             await self._run_write(records.finish(self._require_open(), tuple(completions)))

@@ -83,11 +83,18 @@ async def read_many(
 
 
 async def scan(
-    store: LogStore, after: TransactionId | None, limit: int, *, unfinished_only: bool
+    store: LogStore,
+    after: TransactionId | None,
+    limit: int,
+    *,
+    unfinished_only: bool,
+    before: TransactionId | None = None,
 ) -> RecordPage:
     layout = store.layout
     key_range = layout.pending if unfinished_only else layout.records
     start = b"" if after is None else successor(pack_id(after))
+    if before is not None:
+        key_range = KeyRange(key_range.start, key_range.key(pack_id(before)))
     ids, more = await _list_ids(store, key_range, start, limit)
     records = [
         _try_decode(store, id, record, pending)

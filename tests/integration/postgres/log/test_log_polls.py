@@ -9,10 +9,12 @@ import pytest
 from msgspec.structs import replace
 
 from syncpoint import Coordinator, Sagas, Settings
+from syncpoint.coordinator.engine import visibility
 from syncpoint.coordinator.log import open_log
+from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.kv import gaps
 from syncpoint.coordinator.log.polls import polling
-from syncpoint.coordinator.model import RunId, SagaStart, id_floor
+from syncpoint.coordinator.model import Branch, Decision, RunId, SagaStart, Verdict, Xid, id_floor
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.stores import batching
 from syncpoint.coordinator.stores.evaluation import collect_access_set
@@ -21,9 +23,11 @@ from syncpoint.coordinator.stores.postgresql.session import StoreSession
 from syncpoint.coordinator.stores.postgresql.sql import PreparingBinder, create_tables_sql
 from syncpoint.saga.journal import codec
 from syncpoint.saga.worker.discovery import queue
+from tests.integration.conformance.log_suite import MEMBER, assert_recorded
 from tests.support.servers.postgres import new_database, new_server, query
 from tests.support.waiting import until
 
+BRANCH = "0" * 16
 DELETED = 3000
 HALF_HOUR_MS = 1_800_000
 ID = "substr(int8send(ms), 3)"
@@ -158,6 +162,25 @@ async def test_polls_skip_the_keys_that_a_snapshot_keeps(log, url, snapshot, vis
     await pass_rewind_intervals(log)
     for name, poll in POLLS.items():
         assert await count_visits(poll) < 30, name
+
+
+@pytest.mark.parametrize("ages", [(119, 119), (119, 0), (119, 90, 60, 0)], ids=str)
+async def test_visibility_wait_reads_only_the_keys_near_its_commits(
+    log, url, snapshot, visits, ages
+):
+    delete_an_hour_of_keys(url)
+    await pass_rewind_intervals(log)
+    horizon = id_floor(0).replace("-", "")  # a new log rejects transactions that began before it
+    query(url, f"UPDATE syncpoint.log SET value = '\\x{horizon}' WHERE key = 'log/horizon'")
+    now = now_ms()
+    late = [f"{id_floor(now - 30_000 * age)[:-1]}{n}" for n, age in enumerate(ages, 1)]
+    for transaction in late:
+        xid = Xid(log=log._store.identity.id, transaction=transaction, member=MEMBER, branch=BRANCH)
+        decision = Decision(Verdict.COMMIT, (Branch(xid=xid, participant="ledger"),))
+        assert_recorded(await log.propose(Proposal(transaction, decision)))
+    visits.clear()
+    assert list(await visibility._read_records(log, late)) == late
+    assert sum(visits) < 50
 
 
 async def test_poll_immediately_finds_a_new_saga_and_an_old_one_that_wakes(log, snapshot):
