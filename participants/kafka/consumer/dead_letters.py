@@ -41,13 +41,22 @@ SELECT topic, partition, record_offset, timestamp_ms, timestamp_type,
   FROM syncpoint_dead_letter WHERE {OF_GROUP} AND id = %s"""
 _SELECT = f"SELECT id, topic, error_type FROM syncpoint_dead_letter WHERE {OF_GROUP}"
 _SELECT_PAGE = f"{_SELECT} AND id > %s ORDER BY id LIMIT {PAGE_ROWS}"
-_SELECT_IDS = f"{_SELECT} AND id = ANY(%s::bigint[]) ORDER BY id"
+# With an empty table's statistics, `id = ANY(...)` or a join reads all of the group's rows. The
+# LIMIT keeps the planner from converting these lookups to a join.
+_BY_IDS = f"""
+(SELECT DISTINCT unnest(%s::bigint[])) AS wanted (wanted_id), LATERAL (
+    SELECT id, topic, error_type FROM syncpoint_dead_letter
+     WHERE {OF_GROUP} AND id = wanted_id LIMIT 1
+) AS found"""
+_SELECT_IDS = f"SELECT id, topic, error_type FROM {_BY_IDS} ORDER BY id"
 _REPLACE_ERROR = f"""
 UPDATE syncpoint_dead_letter SET error_type = %s, error = %s WHERE {OF_GROUP} AND id = %s
 RETURNING true"""
 _DELETE = f"DELETE FROM {{schema}}.syncpoint_dead_letter WHERE {OF_GROUP} AND id = %s"
 _DISCARD = f"""
-DELETE FROM syncpoint_dead_letter WHERE {OF_GROUP} AND id = ANY(%s::bigint[]) RETURNING id"""
+DELETE FROM syncpoint_dead_letter
+ WHERE {OF_GROUP} AND id BETWEEN %s AND %s AND id = ANY(%s::bigint[])
+RETURNING id"""
 
 
 class DeadLetters:
@@ -101,7 +110,7 @@ class DeadLetters:
         """Find the dead letters with these ids, or all of them for None."""
         selection = DeadLetterSelection()
         if ids is not None:
-            selection.extend(await self._database.query(_SELECT_IDS, *self._key, list(ids)))
+            selection.extend(await self._database.query(_SELECT_IDS, list(ids), *self._key))
             return selection
         while True:
             after = selection.ids[-1] if selection.ids else 0
@@ -112,7 +121,8 @@ class DeadLetters:
 
     async def discard(self, ids: Sequence[int]) -> list[int]:
         """Delete dead letters, and return the ids of those that still existed."""
-        rows = await self._database.query(_DISCARD, *self._key, list(ids))
+        bounds = min(ids, default=0), max(ids, default=0)  # for a plan that filters by the ids
+        rows = await self._database.query(_DISCARD, *self._key, *bounds, list(ids))
         return sorted(letter_id for (letter_id,) in rows)
 
     async def retry(
