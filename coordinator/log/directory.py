@@ -15,6 +15,7 @@ Releases up to 0.5.0 neither read nor write the directory, and use the name as t
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Collection, Iterable
 from itertools import count
@@ -133,6 +134,16 @@ async def read_directory(log: Log) -> dict[str, DirectoryEntry]:
     """Read the resources of all names. Raises `LogUnavailable`."""
     stored = await RegisterSpace(log, SPACE).read_all()
     return {name: DirectoryEntry(name, value) for name, value in stored.items()}
+
+
+async def read_identities(log: Log) -> set[str]:
+    """Return the resources in which a commit so far can have a branch. Raises `LogUnavailable`.
+
+    Only the directory has the replaced resources, and it lacks those of releases up to 0.5.0.
+    """
+    directory, registered = await asyncio.gather(read_directory(log), log.resources())
+    listed = {each.identity for entry in directory.values() for each in entry.resources}
+    return listed | {each.identity for each in registered}
 
 
 def get_participant_name(key: str) -> str:

@@ -61,6 +61,8 @@ class RegisterSpace:
         after = ""
         while page := await self._log.attempts(self._space, after, _PAGE_SIZE):
             values |= {name: _to_value(attempt) for name, attempt in page.items()}
+            if len(page) < _PAGE_SIZE:
+                break
             after = max(page)
         return values
 

@@ -6,6 +6,10 @@ to, and those whose offsets they committed.
 
 A record's header only saves a scan of the log, if the token of the transaction that it names
 confirms it. The header may be malformed, forwarded, from another log or, in a batch, missing.
+
+A scan visits every key that an old snapshot keeps, and no age rules out a late commit. It is left
+out while all of the log's participants reach this cluster through an outbox, whose relay waits
+instead. A participant registers before its first transaction, so a check after the fetch finds it.
 """
 
 from __future__ import annotations
@@ -20,6 +24,7 @@ from aiokafka.structs import ConsumerRecord
 from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.log.base import DecisionRecord, RecordUnreadable, scan_all_records
+from syncpoint.coordinator.log.directory import read_identities
 from syncpoint.coordinator.model import Branch, TransactionId, parse_transaction_id
 
 from ..participant import Kafka
@@ -40,6 +45,7 @@ class PartitionWaits:
         self._get_engine = get_engine
         self._kafka = kafka
         self._partition = partition
+        self._has_direct_participant = False
         self._first_offsets: dict[TransactionId, int] = {}
         """The first offset that waits for each commit."""
 
@@ -98,7 +104,13 @@ class PartitionWaits:
         return None
 
     async def _scan_unfinished(self) -> list[DecisionRecord]:
-        records = scan_all_records(self._get_engine().log)
+        log = self._get_engine().log
+        if not self._has_direct_participant:
+            cluster = await self._kafka._connect_cluster()
+            if cluster.identity not in await read_identities(log):
+                return []
+            self._has_direct_participant = True
+        records = scan_all_records(log)
         return [record async for record in records if isinstance(record, DecisionRecord)]
 
     async def _find_ranges(self, commit: DecisionRecord) -> list[WrittenRange]:
