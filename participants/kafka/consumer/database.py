@@ -23,7 +23,11 @@ _UNDEFINED_TABLE = "42P01"
 _LOCK_NOT_AVAILABLE = "55P03"
 _QUERY_CANCELED = "57014"
 
-_SET_UP = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = '200ms'"
+# A plan that was cached for a small table must use the index too.
+_SET_UP = (
+    "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = '200ms'; "
+    "SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL jit = off"
+)
 _LOCATE = """
 SELECT relnamespace::regnamespace::text, current_setting('role')
   FROM pg_class WHERE oid = 'syncpoint_position'::regclass"""
@@ -32,6 +36,7 @@ _SWITCH_ROLE = """
 SELECT set_config('syncpoint.handler_role', current_setting('role'), true),
        set_config('role', %s, true)"""
 _RESTORE_ROLE = "SELECT set_config('role', current_setting('syncpoint.handler_role'), true)"
+_READ_SIZE = "SELECT pg_relation_size('syncpoint_position')"
 
 
 class ConsumerDatabase:
@@ -42,6 +47,11 @@ class ConsumerDatabase:
         self._outbox = outbox
         self._schema = ""
         self._role = ""
+        self._padding = ""
+        """Changes the text of a write, and so replaces its cached plan, as the positions grow.
+
+        A planner setting in the handler's transaction would cost a statement for each record.
+        """
         self.switches_role = False
         """True if `write` leaves the handler's role, which costs two more statements."""
 
@@ -53,6 +63,8 @@ class ConsumerDatabase:
                 await connection.execute(_SET_UP, prepare=False)
                 if self._schema:  # a handler's SET can outlast its transaction
                     await fetch_rows(connection, _RETURN_TO_TABLES, (self._schema, self._role))
+                    ((size,),) = await fetch_rows(connection, _READ_SIZE, ())
+                    self._padding = " " * size.bit_length()
                 else:
                     ((self._schema, self._role),) = await fetch_rows(connection, _LOCATE, ())
                 return await fetch_rows(connection, statement, values)
@@ -65,7 +77,7 @@ class ConsumerDatabase:
         `{schema}` in the statement is the tables' schema. In a synchronous transaction, this blocks
         instead of suspending. `is_last` saves an exchange if a one-phase commit follows directly.
         """
-        statement = statement.format(schema=_escape_percent(self._schema))
+        statement = statement.format(schema=_escape_percent(self._schema)) + self._padding
         with self._translate_errors():
             if self.switches_role:
                 await self._execute(transaction, _SWITCH_ROLE, [self._role])
