@@ -20,6 +20,7 @@ from .producer.records import is_topic_name
 if TYPE_CHECKING:
     from .participant import Kafka
 
+FETCH_MAX_WAIT_MS = 500
 MAX_BACKOFF = 24 * 3600
 MAX_POLL_RECORDS = 100
 METADATA_MAX_AGE_MS = 5000
@@ -138,6 +139,7 @@ def build_client_options(
     }
     options |= _validate_options(given, options, inspect.signature(events.consumer).parameters)
     options.setdefault("connections_max_idle_ms", int(MAX_IDLE_SECONDS * 1000))
+    options.setdefault("fetch_max_wait_ms", FETCH_MAX_WAIT_MS)
     options.setdefault("max_poll_records", max(MAX_POLL_RECORDS, records_per_transaction))
     # aiokafka's defaults would wait for a silent broker long after its partitions have moved.
     options.setdefault("metadata_max_age_ms", METADATA_MAX_AGE_MS)

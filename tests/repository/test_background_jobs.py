@@ -11,6 +11,7 @@ from tests.repository.sources import PACKAGES, parse_file, python_files, relativ
 
 SUPERVISED_OTHERWISE = {
     "coordinator/stores/zookeeper/client.py:_receive_loop": "a failure replaces the connection",
+    "participants/kafka/consumer/fetching.py:dispatch": "`Consumer.run` gets its errors",
     "participants/kafka/consumer/member.py:run": "the application awaits it, and gets its errors",
     "participants/kafka/consumer/member.py:_consume_assignments": "`Consumer.run` gets its errors",
     "participants/kafka/consumer/member.py:_stay_in_group": "`Consumer.run` gets its errors",

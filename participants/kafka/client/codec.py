@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterable, Mapping
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 CLIENT_ID = b"syncpoint"
@@ -44,6 +45,16 @@ class MessageCodec(NamedTuple):
     read: Callable[[bytes], Any]
     is_flexible: bool = False
     throttle_offset: int | None = _BODY_OFFSET
+
+
+def cache_decoding(codec: MessageCodec, size: int) -> MessageCodec:
+    """Return a codec that reuses the result for an identical response. Do not modify a result."""
+
+    @lru_cache(size)
+    def read_body(body: bytes) -> Any:
+        return codec.read(bytes(_BODY_OFFSET) + body)
+
+    return codec._replace(read=lambda response: read_body(bytes(response[_BODY_OFFSET:])))
 
 
 def frame_request(codec: MessageCodec, correlation_id: int, content: bytes) -> bytes:

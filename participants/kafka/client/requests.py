@@ -328,9 +328,13 @@ def list_offsets(partitions: _Partitions, when: int, *, committed: bool = False)
     return KafkaRequest("ListOffsets", schemas.LIST_OFFSETS, -1, int(committed), topics)
 
 
+# A consumer asks after each fetch. The response lists all partitions, and rarely changes.
+_TOPIC_IDENTITY = codec.cache_decoding(schemas.METADATA_V10, 128)
+
+
 def topic_identity(topic: str) -> KafkaRequest:
     """Build Metadata v10, whose response has the topic's id and its partitions' leader epochs."""
-    return KafkaRequest("Metadata", schemas.METADATA_V10, [(bytes(16), topic)], False, False, False)
+    return KafkaRequest("Metadata", _TOPIC_IDENTITY, [(bytes(16), topic)], False, False, False)
 
 
 def epoch_end(topic: str, partition: int, epoch: int, current_epoch: int) -> KafkaRequest:

@@ -5,7 +5,8 @@ A handler's work and the group's position commit in one transaction. In reading 
 - `member` joins the group, and starts a `partitions.PartitionConsumer` for each assigned partition.
 - `partition_tasks` runs those, and hands each partition over to the next one after a rebalance.
 - `partitions` fetches, handles and retries records. It does not know the participant's mode.
-- `positions` is its interface to the position, and keeps that in Kafka. In mode `outbox`,
+- `fetching` wakes a partition when it has records, and limits the bytes that are unpacked.
+- `positions` is the interface to the position, and keeps that in Kafka. In mode `outbox`,
   `position_rows` keeps it in the database instead. `offsets` checks that it is still valid.
 - `handlers` runs the application's code in a transaction, and `failures` classifies its errors.
 """

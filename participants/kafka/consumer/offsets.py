@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from enum import StrEnum
 from functools import partial
 from typing import NamedTuple
@@ -138,20 +139,47 @@ def _raise_for_group_code(group: GroupMembership, code: int) -> None:
     raise_for_code(code, f"the offsets of group {group.name}")
 
 
-async def fetch_state(cluster: KafkaCluster, partition: TopicPartition) -> PartitionState:
+async def fetch_state(
+    cluster: KafkaCluster, partition: TopicPartition, likely_leader: int | None = None
+) -> PartitionState:
     """Ask a partition's leader, because the metadata of other brokers may be behind."""
     topic, number = partition
+    if likely_leader is not None:
+        with suppress(KafkaUnavailable):
+            return (await _fetch_states(cluster, likely_leader, topic, [number]))[number]
+    (leader,) = await _group_by_leader(cluster, topic, [number])
+    return (await _fetch_states(cluster, leader, topic, [number]))[number]
+
+
+async def _group_by_leader(
+    cluster: KafkaCluster, topic: str, numbers: Sequence[int]
+) -> dict[int, list[int]]:
     try:
-        leader = (await cluster.topic(topic)).leaders.get(number, -1)
+        leaders = (await cluster.topic(topic)).leaders
     except RequestRefused as error:
         raise_for_code(error.code, f"the partitions of {topic}")
         raise
+    groups: dict[int, list[int]] = {}
+    for number in numbers:
+        groups.setdefault(leaders.get(number, -1), []).append(number)
+    return groups
+
+
+async def _fetch_states(
+    cluster: KafkaCluster, leader: int, topic: str, numbers: Sequence[int]
+) -> dict[int, PartitionState]:
     (found,) = (await cluster.request(leader, requests.topic_identity(topic))).topics
-    for row in found.partitions:
-        if (row.partition_index, row.leader_id) == (number, leader):
-            topic_id = found.topic_id.hex()
-            return PartitionState(leader, topic_id, row.leader_epoch, len(found.partitions))
-    raise KafkaUnavailable(f"broker {leader} does not lead {topic}/{number}")
+    wanted = set(numbers)
+    states = {
+        row.partition_index: PartitionState(
+            leader, found.topic_id.hex(), row.leader_epoch, len(found.partitions)
+        )
+        for row in found.partitions
+        if row.partition_index in wanted and row.leader_id == leader
+    }
+    if missing := wanted - states.keys():
+        raise KafkaUnavailable(f"broker {leader} does not lead {topic}/{min(missing)}")
+    return states
 
 
 async def find_position(

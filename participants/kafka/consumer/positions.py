@@ -62,6 +62,18 @@ class PartitionAssignment:
     """True while the position must be looked up before the next record."""
     claim: int = 0
     """The token with which a `PositionStore` fences the previous owners, if it needs one."""
+    wakeup: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
+    """Ends the partition's wait for records."""
+
+    def revoke(self) -> None:
+        """Stop the partition, even if it is idle."""
+        self.revoked.set()
+        self.wakeup.set()
+
+    def request_claim(self) -> None:
+        """Make the partition look up its position again, even if it is idle."""
+        self.needs_claim = True
+        self.wakeup.set()
 
 
 AssignmentGetter = Callable[[], Sequence[PartitionAssignment]]
