@@ -337,9 +337,12 @@ def topic_identity(topic: str) -> KafkaRequest:
     return KafkaRequest("Metadata", _TOPIC_IDENTITY, [(bytes(16), topic)], False, False, False)
 
 
-def epoch_end(topic: str, partition: int, epoch: int, current_epoch: int) -> KafkaRequest:
-    """Build OffsetForLeaderEpoch, which asks the leader where the records of `epoch` end."""
-    topics = [(topic, [(partition, current_epoch, epoch)])]
+def epoch_ends(topic: str, partitions: Iterable[tuple[int, int, int]]) -> KafkaRequest:
+    """Build OffsetForLeaderEpoch, which asks the leader where the records of an epoch end.
+
+    Each partition has its number, its current epoch, and the epoch in question.
+    """
+    topics = [(topic, list(partitions))]
     return KafkaRequest("OffsetForLeaderEpoch", schemas.OFFSET_FOR_LEADER_EPOCH, -1, topics)
 
 

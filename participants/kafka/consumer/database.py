@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from typing import Any
 
 from syncpoint.coordinator import Coordinator
@@ -47,6 +47,32 @@ class ConsumerDatabase:
 
     async def query(self, statement: str, *values: object) -> list[Any]:
         """Run a statement in a transaction of its own, without waiting long for a row."""
+        async with self._begin() as connection:
+            return await fetch_rows(connection, statement, values)
+
+    async def query_each(
+        self, statement: str, values: Sequence[Sequence[object]]
+    ) -> list[list[Any]]:
+        """Like `query` for each set of values, but in one transaction and one pipeline."""
+        if len(values) <= 1:
+            return [await self.query(statement, *each) for each in values]
+        from psycopg.rows import tuple_row
+
+        from ..string_loaders import register_string_loaders  # needs psycopg
+
+        async with (
+            self._begin() as connection,
+            connection.cursor(row_factory=tuple_row, binary=True) as cursor,
+        ):
+            register_string_loaders(cursor)
+            await cursor.executemany(statement, values, returning=True)
+            results = [await cursor.fetchall()]
+            while cursor.nextset():
+                results.append(await cursor.fetchall())
+            return results
+
+    @asynccontextmanager
+    async def _begin(self) -> AsyncIterator[Any]:
         async with self._coordinator.transaction(propagation="requires_new"):
             connection = await self._outbox._connect()
             with self._translate_errors():
@@ -55,7 +81,7 @@ class ConsumerDatabase:
                     await fetch_rows(connection, _RETURN_TO_TABLES, (self._schema, self._role))
                 else:
                     ((self._schema, self._role),) = await fetch_rows(connection, _LOCATE, ())
-                return await fetch_rows(connection, statement, values)
+                yield connection
 
     async def write(
         self, transaction: GlobalTransaction, statement: str, *values: object, is_last: bool = False

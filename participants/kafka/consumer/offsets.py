@@ -92,6 +92,23 @@ class PartitionState(NamedTuple):
     partitions: int
 
 
+class FoundPosition(NamedTuple):
+    """Kafka's committed position, the one at which to continue, and the reason for a reset."""
+
+    committed: Position | None
+    position: Position
+    loss: str
+
+
+class _LogRange(NamedTuple):
+    """A partition's first and last stable offsets, and the end of the stored position's epoch."""
+
+    state: PartitionState
+    first: int
+    last: int
+    epoch_end: int
+
+
 async def fetch_positions(
     cluster: KafkaCluster, group: str, topic: str, numbers: Sequence[int], *, stable: bool
 ) -> dict[int, Position]:
@@ -182,64 +199,110 @@ async def _fetch_states(
     return states
 
 
-async def find_position(
+async def find_positions(
     cluster: KafkaCluster,
     history: GroupHistory,
-    partition: TopicPartition,
+    partitions: Sequence[TopicPartition],
     start: str,
     reset: str | None,
-    choose: Callable[[Position | None], tuple[Position | None, str]],
-) -> tuple[Position | None, Position, str]:
-    """Return the committed position, the one at which to continue, and the reason for a reset.
+    choose: Callable[[TopicPartition, Position | None], tuple[Position | None, str]],
+) -> dict[TopicPartition, FoundPosition]:
+    """Look up partitions of one topic, with a fixed number of requests to each leader.
 
-    `choose` gets Kafka's committed position. It returns the position that counts, and any reason
-    not to trust that.
+    `choose` gets a partition and Kafka's committed position. It returns the position that counts,
+    and any reason not to trust that.
 
     Raises `PositionLost` if a reset is needed and `reset` is None.
     """
-    topic, number = partition
+    topic = partitions[0].topic
+    numbers = [each.partition for each in partitions]
     fetch = partial(fetch_positions, cluster, history.group, topic)
     count, consumed = await history.read()
-    committed = (await fetch([number], stable=True)).get(number)
-    stored, doubt = choose(committed)
-    state = await fetch_state(cluster, partition)
-
-    async def fetch_offset(request: requests.KafkaRequest) -> int:
-        row = (await cluster.request(state.leader, request)).topics[0].partitions[0]
-        raise_for_code(row.error_code, f"the offsets of {topic}/{number}")
-        return int(row.offset)
-
-    epoch = stored.epoch if stored and stored.topic_id else state.epoch
-    list_offsets = partial(requests.list_offsets, {topic: [number]}, committed=True)
-    first = await fetch_offset(list_offsets(requests.EARLIEST))
-    last = await fetch_offset(list_offsets(requests.LATEST))
-    # After the other two, because it fails if a leader was elected meanwhile.
-    epoch_end = await fetch_offset(requests.epoch_end(topic, number, epoch, state.epoch))
+    committed = await fetch(numbers, stable=True)
+    chosen = {each.partition: choose(each, committed.get(each.partition)) for each in partitions}
+    ranges: dict[int, _LogRange] = {}
+    for leader, led in (await _group_by_leader(cluster, topic, numbers)).items():
+        ranges |= await _fetch_ranges(cluster, leader, topic, {n: chosen[n][0] for n in led})
     if count is None:
-        others = (await fetch(range(state.partitions), stable=False)).values()
+        total = ranges[numbers[0]].state.partitions
+        others = (await fetch(range(total), stable=False)).values()
         counts = (other.initial_partitions for other in others if other.topic_id or other.copy)
-        count = min(counts, default=state.partitions)
+        count = min(counts, default=total)
+    found = {}
+    for partition, number in zip(partitions, numbers, strict=True):
+        offset, loss = _choose_offset(
+            history.group,
+            partition,
+            ranges[number],
+            *chosen[number],
+            was_consumed=number in consumed,
+            starts_at_end=start == "latest" and number < count,
+            reset=reset,
+        )
+        state = ranges[number].state
+        position = Position(offset, state.topic_id, state.epoch, count)
+        found[partition] = FoundPosition(committed.get(number), position, loss)
+    return found
+
+
+async def _fetch_ranges(
+    cluster: KafkaCluster, leader: int, topic: str, stored: Mapping[int, Position | None]
+) -> dict[int, _LogRange]:
+    async def fetch_offsets(request: requests.KafkaRequest) -> dict[int, int]:
+        rows = (await cluster.request(leader, request)).topics[0].partitions
+        for row in rows:
+            raise_for_code(row.error_code, f"the offsets of {topic}/{row.partition_index}")
+        return {row.partition_index: row.offset for row in rows}
+
+    numbers = list(stored)
+    states = await _fetch_states(cluster, leader, topic, numbers)
+    epochs = [
+        (n, states[n].epoch, position.epoch if position and position.topic_id else states[n].epoch)
+        for n, position in stored.items()
+    ]
+    list_offsets = partial(requests.list_offsets, {topic: numbers}, committed=True)
+    first = await fetch_offsets(list_offsets(requests.EARLIEST))
+    last = await fetch_offsets(list_offsets(requests.LATEST))
+    # After the other two, because it fails if a leader was elected meanwhile.
+    ends = await fetch_offsets(requests.epoch_ends(topic, epochs))
+    return {n: _LogRange(states[n], first[n], last[n], ends[n]) for n in numbers}
+
+
+def _choose_offset(
+    group: str,
+    partition: TopicPartition,
+    log: _LogRange,
+    stored: Position | None,
+    doubt: str,
+    *,
+    was_consumed: bool,
+    starts_at_end: bool,
+    reset: str | None,
+) -> tuple[int, str]:
+    """Return the offset at which to continue, and the reason for a reset."""
+    topic, number = partition
+    state, first, last, epoch_end = log
     if stored:
         loss, offset = _find_loss(stored, state, first, epoch_end)
         loss = loss or doubt
-    elif doubt or number in consumed:
+    elif doubt or was_consumed:
         loss = doubt or "its offset expired or was deleted, or the topic was recreated"
         offset = first
     else:
         loss = ""
-        offset = last if start == "latest" and number < count else first
-    if stored == Position(first - 1) and number not in consumed:
+        offset = last if starts_at_end else first
+    if stored == Position(first - 1) and not was_consumed:
         # Up to 0.3.0, a consumer that had caught up left its offset at the last marker.
         loss += ", but that is probably only a transaction marker"
     elif loss and reset is None:
         raise PositionLost(
-            f"group {history.group} cannot continue in {topic}/{number}: {loss}. Fix: set its "
+            f"group {group} cannot continue in {topic}/{number}: {loss}. Fix: set its "
             "offsets with `kafka-consumer-groups.sh --reset-offsets`, or pass "
             "reset='earliest' or reset='latest' to Consumer"
         )
     elif loss and reset == "latest":
         offset = last
-    return committed, Position(offset, state.topic_id, state.epoch, count), loss
+    return offset, loss
 
 
 def _find_loss(
@@ -287,7 +350,10 @@ class GroupHistory:
             if error.code == KafkaErrorCode.UNKNOWN_TOPIC_OR_PARTITION:
                 await self._log.exchange(self._key, "0", None)
 
-    async def add(self, number: int, initial_partitions: int) -> None:
-        while str(number) not in (self._stored or "").split()[1:]:
-            value = f"{self._stored or initial_partitions} {number}"
+    async def add(self, positions: Mapping[TopicPartition, Position]) -> None:
+        """Note that the group has committed these positions."""
+        initial_partitions = min(each.initial_partitions for each in positions.values())
+        numbers = {str(each.partition) for each in positions}
+        while missing := numbers.difference((self._stored or "").split()[1:]):
+            value = " ".join([self._stored or str(initial_partitions), *sorted(missing, key=int)])
             self._stored = await self._log.exchange(self._key, value, self._stored) or None

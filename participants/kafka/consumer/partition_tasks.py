@@ -28,14 +28,38 @@ class PartitionTasks:
         self._waiting: dict[TopicPartition, PartitionConsumer] = {}
         self._has_changed = asyncio.Event()
 
-    async def start(self, consumers: Sequence[PartitionConsumer]) -> None:
-        """Commit an assignment's starting positions, and then let its records be handled."""
+    async def start(
+        self, consumers: Sequence[PartitionConsumer], *, claims_all_first: bool
+    ) -> None:
+        """Claim an assignment's partitions, and let each be consumed as soon as it is claimed.
+
+        With `claims_all_first`, no record is handled before each partition has had its attempt.
+        """
         self._waiting = {}
+        held: list[PartitionConsumer] = []
+        admit = held.extend if claims_all_first else self._admit
+        # By leader too, so that a broker's outage fails only the claims that need it.
+        batches: dict[tuple[str, int | None], list[PartitionConsumer]] = {}
         for consumer in consumers:
-            if consumer.partition not in self._running:
+            if consumer.partition in self._running:
+                admit([consumer])
+            else:
+                batches.setdefault((consumer.partition.topic, consumer.leader), []).append(consumer)
+        unclaimed = []
+        for batch in batches.values():
+            claimed: list[PartitionConsumer] = []
+            if len(batch) > 1:
                 # In a task, because a driver can lose its task's cancellation.
-                await run_together(consumer.step(is_starting=True))
-        self._waiting = {consumer.partition: consumer for consumer in consumers}
+                (claimed,) = await run_together(PartitionConsumer.claim_together(batch))
+                admit(claimed)
+            unclaimed += [each for each in batch if each not in claimed]
+        for consumer in unclaimed:
+            await run_together(consumer.step(is_starting=True))
+            admit([consumer])
+        self._admit(held)
+
+    def _admit(self, consumers: Sequence[PartitionConsumer]) -> None:
+        self._waiting |= {consumer.partition: consumer for consumer in consumers}
         self._has_changed.set()
 
     async def supervise(self) -> NoReturn:

@@ -15,7 +15,7 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from ..participant import Kafka
 from ..producer.offsets import GroupMembership
-from .offsets import CopyMark, GroupHistory, Position, find_position
+from .offsets import CopyMark, GroupHistory, Position, find_positions
 from .reports import ConsumerReporter
 from .waits import PartitionWaits
 
@@ -92,8 +92,13 @@ class PositionStore(Protocol):
     async def check_group(self) -> None:
         """Raise `ClientFailed` if Kafka would let this member share the group, but it must not."""
 
-    async def claim(self, assignment: PartitionAssignment) -> Position:
-        """Take over a partition, and return its committed position. Raises `PositionLost`.
+    async def claim(
+        self, assignments: Sequence[PartitionAssignment]
+    ) -> dict[TopicPartition, Position]:
+        """Take over partitions of one topic and generation, and return their committed positions.
+
+        The result omits those that another member has changed meanwhile, but is not empty. Any
+        other failure of one partition, such as `PositionLost`, fails the whole call.
 
         The commits whose rows the next record must see are added to the assignment's `waits`.
         """
@@ -136,26 +141,38 @@ class KafkaPositions:
     async def check_group(self) -> None:
         """Do nothing, since all clients use the same offsets."""
 
-    async def claim(self, assignment: PartitionAssignment) -> Position:
-        """Wait for a stable offset, and commit it again if it has to change."""
+    async def claim(
+        self, assignments: Sequence[PartitionAssignment]
+    ) -> dict[TopicPartition, Position]:
+        """Wait for stable offsets, and commit those again that have to change."""
         group = self._group
-        partition = assignment.partition
-        history = group.history(partition.topic)
+        first = assignments[0]
+        partitions = [each.partition for each in assignments]
+        history = group.history(first.partition.topic)
         cluster = await group.kafka._connect_cluster()
-        committed, position, loss = await find_position(
-            cluster, history, partition, group.start, group.reset, _distrust_live_copy
+        found = await find_positions(
+            cluster,
+            history,
+            partitions,
+            group.start,
+            group.reset,
+            lambda _, committed: _distrust_live_copy(committed),
         )
-        if loss:
-            group.reporter.report_reset(partition, loss, position.offset)
-        if position != committed:
-            if assignment.revoked.is_set():
-                return position
-            block = group.coordinator.transaction(timeout=group.timeout, name=TRANSACTION_NAME)
-            async with block as transaction:
-                await self.advance(transaction, assignment, position)
-        await history.add(partition.partition, position.initial_partitions)
-        await assignment.waits.add_group_commits(group.name)
-        return position
+        positions = {partition: each.position for partition, each in found.items()}
+        changed = {}
+        for partition, (committed, position, loss) in found.items():
+            if loss:
+                group.reporter.report_reset(partition, loss, position.offset)
+            if position != committed:
+                changed[partition] = position.encode()
+        if changed:
+            if first.revoked.is_set():
+                return positions
+            async with group.coordinator.transaction(timeout=group.timeout, name=TRANSACTION_NAME):
+                await group.kafka.send_offsets(changed, first.membership)
+        await history.add(positions)
+        await PartitionWaits.add_group_commits([each.waits for each in assignments], group.name)
+        return positions
 
     async def advance(
         self, transaction: GlobalTransaction, assignment: PartitionAssignment, position: Position

@@ -52,13 +52,15 @@ class PartitionWaits:
         """Make all further records wait for a commit."""
         self._first_offsets[transaction] = 0
 
-    async def add_group_commits(self, group: str) -> None:
-        """Add a group's unfinished commits in this partition, once its offset is stable."""
-        for commit in await self._scan_unfinished():
+    @staticmethod
+    async def add_group_commits(partitions: Sequence[PartitionWaits], group: str) -> None:
+        """Add a group's unfinished commits in these partitions, once their offsets are stable."""
+        for commit in await partitions[0]._scan_unfinished():
             for branch, token in _decode_tokens(commit):
-                is_predecessor = token.may_commit_offset(group, self._partition)
-                if is_predecessor and await self._may_be_in_cluster(branch):
-                    self.add_commit(commit.transaction)
+                for waits in partitions:
+                    is_predecessor = token.may_commit_offset(group, waits._partition)
+                    if is_predecessor and await waits._may_be_in_cluster(branch):
+                        waits.add_commit(commit.transaction)
 
     async def add_senders(self, records: Sequence[ConsumerRecord]) -> None:
         """Add the unfinished commits that may have sent these records, and wait briefly."""
