@@ -1,4 +1,4 @@
-"""A group of release 0.7.0 moves to mode `outbox`, and back to that release."""
+"""A group of release 0.7.0 moves to mode `outbox`, and back. One of 0.8.0 gets a newer member."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from syncpoint.postgres import PostgreSQL
 
 log, url, servers, topic, group, mode, reset = sys.argv[1:]
 database = PostgreSQL("shop", url)
-events = Kafka("former", servers, mode=mode)
+events = Kafka("former", servers, mode=mode, outbox=database if mode == "outbox" else None)
 shop = Coordinator(log, cluster="shop", participants=[database, events])
 
 async def handle(record):
@@ -96,3 +96,17 @@ async def test_release_with_reset_repeats_from_stale_copy(orders, start_release)
     await orders.produce([2])
     with start_release(reset="latest"):
         await orders.expect([0, 1, 0, 1, 2])
+
+
+async def test_partitions_move_between_releases(v0_8_0, broker, database, tmp_path):
+    orders = ConsumedTopic(broker, database, 8)
+    arguments = orders.log, orders.url, orders.servers, orders.topic, orders.group, "outbox", ""
+    await orders.produce(range(16))
+    with Process(v0_8_0, "-c", MEMBER, *arguments, cwd=tmp_path, variables={}):
+        await orders.expect(range(16))
+        async with ConsumingService(orders, name="former") as service, service.running() as new:
+            await until(lambda: len(new._assignments) == 4)
+            await orders.produce(range(16, 80))
+            await orders.expect(range(80))
+            await orders.produce(range(80, 400))
+        await orders.expect(range(400))
