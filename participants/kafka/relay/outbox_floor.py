@@ -9,7 +9,7 @@ commit in the order of their ids. The floor therefore rises in three steps:
 
 1. Read the highest id. A transaction that has drawn a lower one already holds a lock on the table
    or its sequence, and keeps it until its commit is visible, also while it is prepared.
-2. If every such lock's holder has an xid, note those xids, and take a new one, which is higher.
+2. If each holder of the table's lock has an xid, note all holders' xids, and take a higher one.
 3. Once a snapshot is past the new xid and lists none of the noted ones as running, no lower id can
    appear: the ids up to that one are *settled*. Other transactions do not delay this.
 
@@ -32,6 +32,8 @@ from ..outbox_table import SEQUENCE
 MIN_ID = -(2**63)
 MIN_STEP = 1000
 """Visiting fewer published rows costs less than raising the floor."""
+MAX_STANDBY_LAG = 5000
+"""A relay that stands by raises its floor once the first row is this many ids above it."""
 FULL_SEARCH_SECONDS = 10.0
 
 _ROWS = f"FROM {TABLE} WHERE participant = %(participant)s AND id >= %(floor)s::bigint"
@@ -59,10 +61,12 @@ SELECT {SOURCE.format(table=f"'{TABLE}'", sequence="seqrelid")},
 
 # pg_locks is not read atomically, but it lists each lock that is held throughout. If PREPARE has
 # moved only some of a writer's locks, the writer at worst seems to have no xid, and none is taken.
+# A reader of pg_sequences locks the sequence like a writer, and may never get an xid.
 _TAKE_XID = f"""
 WITH writers AS (
     SELECT array_agg(transactionid::text::bigint)
-           FILTER (WHERE locktype = 'transactionid' AND mode = 'ExclusiveLock') AS xids
+           FILTER (WHERE locktype = 'transactionid' AND mode = 'ExclusiveLock') AS xids,
+           bool_or(mode = 'RowExclusiveLock' AND relation = '{TABLE}'::regclass) AS locks_table
       FROM pg_catalog.pg_locks GROUP BY virtualtransaction
     HAVING bool_or(
            mode = 'RowExclusiveLock' AND relation IN ('{TABLE}'::regclass, (SELECT {SEQUENCE}))
@@ -70,7 +74,8 @@ WITH writers AS (
 )
 SELECT (SELECT id {_ROWS} ORDER BY id DESC LIMIT 1),
        CASE WHEN txid_current_if_assigned() IS NULL
-             AND NOT EXISTS (SELECT FROM writers WHERE xids IS NULL) THEN txid_current() END,
+             AND NOT EXISTS (SELECT FROM writers WHERE locks_table AND xids IS NULL)
+            THEN txid_current() END,
        ARRAY(SELECT unnest(xids) FROM writers)
 """
 
@@ -111,6 +116,10 @@ class OutboxFloor:
     def is_search_due(self, now: float) -> bool:
         """Return whether it is time to look for rows below the current floor."""
         return self._last_read >= MIN_STEP and now >= self._full_search_at
+
+    def is_far_below(self, id: int) -> bool:
+        """Return whether a search may visit many published rows before it reaches `id`."""
+        return id >= max(self._floor, 0) + MAX_STANDBY_LAG
 
     def note_read(self, id: int) -> None:
         """Note the last id of a batch."""

@@ -263,7 +263,7 @@ class Relay:
         return self._is_polling and self._polling_task in (None, asyncio.current_task())
 
     async def _needs_round(self) -> bool:
-        """Return False if the probe shows that a round would publish nothing."""
+        """Return False if the probe shows that a round would have nothing to do."""
         if self._blocked or self._waits.topics:
             return True  # their rows may be below the floor, and only a round releases them
         pending = await self._probe.measure(self._max_rows)
@@ -271,7 +271,7 @@ class Relay:
             return True
         is_full = pending.rows >= self._max_rows or pending.size >= MAX_BYTES
         if self._defers(pending.first_id if pending.rows else None, may_collect=not is_full):
-            return False
+            return self._floor.is_far_below(pending.first_id)  # only a round raises the floor
         now = asyncio.get_running_loop().time()
         return is_full or (pending.rows > 0 and not self._pace.seconds_to_wait(now))
 

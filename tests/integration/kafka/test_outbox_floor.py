@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from math import inf
 
 import psycopg
 import pytest
 
 from syncpoint.participants.kafka.outbox import fetch_rows
-from syncpoint.participants.kafka.relay import outbox_floor, probe, rounds
+from syncpoint.participants.kafka.relay import outbox_floor, probe, rounds, standby
 from tests.support.marks import long
 from tests.support.participants.kafka.outbox import (
     TABLE,
@@ -18,6 +19,7 @@ from tests.support.participants.kafka.outbox import (
     rows,
 )
 from tests.support.servers.postgres import query
+from tests.support.table_states import table_state
 from tests.support.waiting import until
 
 BUFFERS = (
@@ -29,6 +31,7 @@ NEXT_ID = f"SELECT nextval('{TABLE}_id_seq')"
 
 class Outbox:
     def __init__(self, shop, topic):
+        self.shop = shop
         self.database = shop.database
         self.relay = shop.relay(round_interval=0)
         self.relay._is_polling = True  # each `once` is one poll of `run`
@@ -119,6 +122,34 @@ async def test_poll_behind_old_snapshot_reads_few_buffers(outbox, poll, is_analy
         monkeypatch.setattr(outbox_floor, "MIN_STEP", inf)
         assert await poll() > 300
         assert outbox.count_probe_buffers() > 300
+
+
+async def test_floor_does_not_wait_for_a_reader_of_the_sequence(outbox):
+    with psycopg.connect(outbox.database) as reader:
+        reader.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
+        reader.execute("SELECT last_value FROM pg_sequences")  # takes the same lock as nextval()
+        await outbox.publish()
+        assert outbox.count_probe_buffers() < 20
+
+
+async def test_standby_skips_the_rows_that_another_relay_has_published(outbox, monkeypatch):
+    monkeypatch.setattr(standby, "ROUND_SECONDS", inf)
+    monkeypatch.setattr(rounds, "ACTIVE_SECONDS", inf)
+    other = Outbox(outbox.shop, "unused")
+    other.relay._polling_task = asyncio.current_task()
+    await other.relay.once()
+    with table_state(outbox.database, "old snapshot"):
+        query(outbox.database, outbox.insert_sql())
+        assert await other.relay._needs_round()
+        assert await outbox.relay.once() == 1
+        await outbox.publish(10_000)
+        for _ in range(4):
+            query(outbox.database, outbox.insert_sql())
+            if needs_round := await other.relay._needs_round():
+                assert await other.relay.once() == 0
+            assert await outbox.relay.once() == 1
+        assert not needs_round
+        assert other.count_probe_buffers() < 20
 
 
 @pytest.mark.parametrize("state", ["open", long("prepared"), "without xid", long("cached id")])

@@ -23,7 +23,10 @@ from tests.support.participants.kafka.outbox import (
     create_outbox_table,
     rows,
 )
+from tests.support.participants.kafka.sending import open_cluster
+from tests.support.servers import kafka_secured
 from tests.support.servers.kafka import new_topic, read_written
+from tests.support.servers.kafka_secured import DESCRIBE, WRITE, allow, secured_broker
 from tests.support.servers.postgres import query
 from tests.support.table_states import STATES, reads_sql, table_state
 from tests.support.waiting import PATIENCE
@@ -139,9 +142,10 @@ def test_search_does_not_compare_each_row_with_each_waiting_topic(database):
         ({}, {}, 10**6, [500, 1000, 1500], 262_144),
         ({}, {}, 60_000, [500, 1000, 1500], 30_000),
         ({}, {"max_batch_size": 16_384}, 10**6, [500, 1000, 1500], 16_384),
+        ({}, {"max_request_size": 50_000}, 10**6, [500, 1000, 1500], 50_000),
         ({"rows_max": 500}, {}, 10**6, [500] * 6, 16_384),
     ],
-    ids=["defaults", "narrow topic", "max_batch_size", "rows_max"],
+    ids=["defaults", "narrow topic", "max_batch_size", "max_request_size", "rows_max"],
 )
 async def test_full_rounds_grow_within_the_limits_that_are_set(
     database, broker, monkeypatch, relay_options, options, topic_limit, sizes, batch_limit
@@ -170,3 +174,30 @@ async def test_full_rounds_grow_within_the_limits_that_are_set(
     assert batch_limit * 0.9 < max(batch_sizes) <= batch_limit
     await check_exactly_once(shop.servers, topic, [("key", number) for number in range(3000)])
     assert len(await read_written(shop.servers, topic)) == 3000  # no round was aborted
+
+
+@pytest.mark.long
+async def test_batches_do_not_grow_if_the_acls_hide_the_topics_limit(database, tmp_path):
+    with secured_broker(tmp_path) as secured:
+        topic = new_topic(secured.brokers, max_message_bytes=20_000)
+        async with open_cluster(secured.plain) as admin:
+            await allow(admin, kafka_secured.TRANSACTIONAL_ID, "sp:", WRITE)
+            await allow(admin, kafka_secured.TOPIC, "__transaction_state", DESCRIBE)
+            await allow(admin, kafka_secured.TOPIC, topic, WRITE)
+        new_topic(secured.brokers)  # waits for the broker, which applies metadata in order
+        shop = Shop(
+            create_outbox_table(database),
+            secured.sasl,
+            settings=msgspec.structs.replace(QUICK, timeout=PATIENCE),
+            security_protocol="SASL_PLAINTEXT",
+            sasl_plain_username="app",
+            sasl_plain_password=kafka_secured.PASSWORD,
+        )
+        insert(database, topic, 3000)
+        sizes = []
+        async with shop.coordinator:
+            await Relay(shop.coordinator, shop.events, progress=sizes.append).once()
+            assert (
+                await rounds.fetch_batch_limit(await shop.events._connect_cluster(), [topic]) == 0
+            )
+        assert sizes == [500, 1000, 1500]
