@@ -68,6 +68,11 @@ class ConnectionGuard(Guard):
     """The settings that must be in effect for its statements."""
     _changed_settings: Collection[str] = ()
     """Those that its current statement sets."""
+    _runner: object = None
+    _writer: asyncio.Task[Any] | None = None
+    _holds_lock = False
+    _changes_before: int | None = None
+    _write_count = 0
     _locked_switch: SettingsSwitch | None = None
     _destroyed: frozenset[str] = frozenset()
     """Its savepoints that another connection's rollback to an earlier one has destroyed."""
@@ -78,15 +83,10 @@ class ConnectionGuard(Guard):
         self.handle = handle
         self.shared = handle.shared
         self._suffix = f"_{len(scope.connections)}" if scope.connections else ""
-        self._runner: object = None
-        self._writer: asyncio.Task[Any] | None = None
         self._had_writes: dict[str, bool] = {}
         """The handle's `has_uncommitted_writes` at each open savepoint."""
         self._interleaved: set[str] = set()
         """The open savepoints whose rollback would undo another connection's work."""
-        self._holds_lock = False
-        self._changes_before: int | None = None
-        self._write_count = 0
         scope.connections.append(self)
         sqlalchemy_compat.replace_proxy(connection, handle)
         self.override(

@@ -299,15 +299,15 @@ class Guard:
     """The overridden methods of a session or connection."""
 
     mode = EnlistMode.MANUAL
+    wants_close = False
+    is_over = False
+    is_explicit = False
+    """True after `enlist`, with which the work stays in the transaction after `close()`."""
 
     def __init__(self, scope: Scope, target: Session | Connection) -> None:
         scope.ensure_not_ended()
         self.transaction = scope.transaction
         self._scope = scope
-        self.wants_close = False
-        self.is_over = False
-        self.is_explicit = False
-        """True after `enlist`, with which the work stays in the transaction after `close()`."""
         self.target = target
         self._subject = type(target).__name__
         self.shared: SharedConnection
