@@ -55,6 +55,7 @@ from .shared_connection import (
 )
 from .state import LocalSettings
 
+_OVER = "this connection cannot be used: its transaction is over"
 _listeners_lock = threading.Lock()
 
 
@@ -198,7 +199,7 @@ class ConnectionGuard(Guard):
     def before_execute(self, statement: str, parameters: Any) -> str:
         """Raise unless the statement may run in the branch; return the text to send."""
         if self.is_over:
-            raise TransactionError("this connection cannot be used: its transaction is over")
+            raise TransactionError(_OVER)
         if self.mode in AUTOMATIC:
             active = active_transaction()
             if active is not self.transaction and (active or suspended_transaction()):
@@ -261,6 +262,9 @@ class ConnectionGuard(Guard):
             switch = self.shared.settings
             if switch is not None and self._locked_switch is None and not switch.is_held_here:
                 switch.acquire()
+                if self.is_over:
+                    switch.release()
+                    raise TransactionError(_OVER)
                 self._locked_switch = switch
         elif not self._holds_lock:
             acquire = self.shared.statement_lock.acquire
@@ -444,6 +448,8 @@ class ConnectionGuard(Guard):
         connection = self.connection
         own = self.handle.own
         shared = self.shared
+        if self._locked_switch is not None:
+            self._end_statement()  # no event will report the end of a task's running statement
         try:
             # This updates only SQLAlchemy's state: the handle passes neither call to the driver.
             if (root := connection.get_transaction()) is not None:

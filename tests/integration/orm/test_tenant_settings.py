@@ -5,6 +5,7 @@ A row's `body` defaults to the tenant, so each test compares the tenants with wh
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import closing, contextmanager, nullcontext, suppress
 from functools import partial
 
@@ -12,7 +13,7 @@ import pytest
 from sqlalchemy import event, text
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session
-from sqlalchemy.util import await_only
+from sqlalchemy.util import await_only, greenlet_spawn
 
 from syncpoint import ConfigurationError, TransactionAborted, TransactionError
 from syncpoint.participants.orm.sqlalchemy.local_settings import SettingsSwitch
@@ -26,6 +27,7 @@ from tests.integration.orm.tenant_requests import (
     serve,
     write,
 )
+from tests.support.waiting import until
 
 with_psycopg = on("psycopg", "psycopg_async", among=["psycopg", "psycopg_async"])
 SWITCH_TENANT = """
@@ -556,3 +558,37 @@ async def test_session_without_a_tenant_stays_usable_after_an_abort(app):
 
     await app.outside(request)
     assert app.stored == [1]
+
+
+@pytest.mark.parametrize("driver", ["psycopg_async", "asyncpg"])
+async def test_task_that_waits_for_another_tasks_statement_ends_with_the_abort(app):
+    tasks = []
+    is_executing = asyncio.Event()
+
+    def hold(*_):
+        is_executing.set()
+        await_only(asyncio.Event().wait())
+
+    def endpoint(session):
+        count(session)
+        first, second = app.engine.connect(), app.engine.connect()
+        count(second)
+        event.listen(app.engine, "do_execute", hold, once=True)
+        for connection in (first, second):
+            tasks.append(asyncio.create_task(greenlet_spawn(count_and_close, connection)))
+        await_only(is_executing.wait())
+        raise Declined
+
+    def count_and_close(connection):
+        with connection:
+            count(connection)
+
+    with pytest.raises(Declined):
+        await serve(app, lambda session: app.call(partial(endpoint, session)), "ash")
+    try:
+        await until(tasks[1].done, timeout=10)
+    finally:
+        for task in tasks:
+            task.cancel()
+        _, error = await asyncio.gather(*tasks, return_exceptions=True)
+    assert "its transaction is over" in str(error)
