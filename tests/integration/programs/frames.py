@@ -298,7 +298,8 @@ class Frame:
             own[-1].is_rolled_back = True  # `save()` marks the innermost `atomic()` block
         if self.is_active and not (handle.is_own or self.transaction.open_savepoints):
             self.transaction.must_abort = "a statement failed outside any savepoint"
-        if not (self.is_active or own or self.model.configuration.is_mysql(node.db)):
+        may_be_plain = not self.is_active or self.is_late
+        if may_be_plain and not (own or self.model.configuration.is_mysql(node.db)):
             for effect in handle.list_effects(State.SENT):
                 if effect.db == node.db:  # PostgreSQL answers a plain COMMIT with a rollback
                     effect.drop()
