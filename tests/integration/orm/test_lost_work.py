@@ -47,6 +47,7 @@ def create_session(app):
 async def test_write_that_waited_behind_a_savepoint_aborts_with_its_rollback(make, monkeypatch):
     app = await make(auto_enlist="strict")
     steps = []
+    is_writing = asyncio.Event()
     after_execute = ConnectionGuard.after_execute
     lock_statement = ConnectionGuard._lock_statement
 
@@ -57,12 +58,14 @@ async def test_write_that_waited_behind_a_savepoint_aborts_with_its_rollback(mak
     def hold_savepoint(guard, statement, rowcount):
         if statement.startswith("SAVEPOINT"):
             steps.append("savepoint")
-            wait_for("write")
+            # A task holds no lock here, so the write could finish during a poll's pause.
+            await_only(is_writing.wait()) if app.is_async else wait_for("write")
         after_execute(guard, statement, rowcount)
 
     def note_write(guard):
         if "savepoint" in steps:
             steps.append("write")
+            is_writing.set()
         lock_statement(guard)
 
     def roll_back_savepoint():
