@@ -20,7 +20,7 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.statistics.consumers import GroupStatus, PartitionStatus
 from syncpoint.coordinator.engine.statistics.stats import DueWork
 
-from .due import read_or_explain
+from .due import get_outbox, read_or_explain
 
 if TYPE_CHECKING:
     from syncpoint.participants.kafka import Kafka
@@ -49,7 +49,7 @@ class ConsumerWatch:
         return {
             participant.name: cast("Kafka", participant)
             for participant in self._coordinator.participants
-            if getattr(participant, "outbox", None) is not None
+            if get_outbox(participant) is not None
         }
 
     @property

@@ -15,6 +15,8 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import TransactionError, one_line
 from syncpoint.coordinator.time_format import format_age
 
+from .due import get_outbox
+
 if TYPE_CHECKING:
     from syncpoint.participants.kafka.outbox.outbox import Outbox
 
@@ -38,7 +40,7 @@ async def find_records(
     coordinator: Coordinator, spellings: Iterable[str]
 ) -> tuple[list[RecordMatch], list[str]]:
     """Return the records whose key is one of `spellings`, and what could not be searched."""
-    outboxes = [getattr(each, "outbox", None) for each in coordinator.participants]
+    outboxes = [get_outbox(each) for each in coordinator.participants]
     if not any(outboxes):
         return [], []
 
