@@ -754,7 +754,10 @@ class PostgreSQL(OutageProbe):
 
     def schemas(self) -> Sequence[PostgresSchema]:
         """Describe the fence, barrier and LRA barrier tables; see `SchemaProvider`."""
-        return [build_schema(self._name, self._factory, self._follow_django_settings)]
+        return [self._build_schema()]
+
+    def _build_schema(self) -> PostgresSchema:
+        return build_schema(self._name, self._factory, self._follow_django_settings)
 
     def role_sql(self) -> str:
         """Return the SQL that creates a role with the needed privileges; see `Checkable`."""

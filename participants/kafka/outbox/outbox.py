@@ -29,7 +29,7 @@ from syncpoint.coordinator.participant import Finding, Level, Participant
 from syncpoint.coordinator.passwords import redacted_repr
 from syncpoint.coordinator.runtime.former_names import keep_former_names
 from syncpoint.coordinator.runtime.log_setup import get_sqlstate
-from syncpoint.coordinator.schema.interface import DatabaseSchema, SchemaProvider
+from syncpoint.coordinator.schema.interface import SchemaProvider
 from syncpoint.coordinator.stores.postgresql.ddl import ADMIN_FIX, WITHOUT_CREATE_FIX
 from syncpoint.coordinator.transaction.context import require_running, required_for_write
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
@@ -56,6 +56,8 @@ if TYPE_CHECKING:
 
 BACKLOG_WARNING_SECONDS = 60.0
 """The threshold of `Outbox.check` for a caller that has no settings."""
+COUNT_TIMEOUT = 30.0
+"""The count of a backlog reads all of its rows, so it gets more time than other monitoring."""
 OTHER_TABLE_AGE_SECONDS = 2.0
 """A running relay has normally published a row by this age."""
 OTHER_TABLE_SEARCH_SECONDS = 5.0
@@ -377,38 +379,34 @@ class Outbox:
     # Commands and monitoring. They use a connection of their own, so they work whether or not the
     # database's participant is open, and while anything else is down.
 
-    def schemas(self) -> Sequence[DatabaseSchema]:
+    def schemas(self) -> Sequence[PostgresSchema]:
         """Return the tables of the outbox and its consumers. See `SchemaProvider`."""
         from syncpoint.coordinator.schema.postgresql import PostgresSchema  # needs psycopg
 
         schemas = self.database.schemas() if isinstance(self.database, SchemaProvider) else ()
-        return [
-            schema.with_tables(self.name, self._definition, CONSUMER_TABLES, RETRY_REQUESTS)
-            for schema in schemas
-            if isinstance(schema, PostgresSchema)
-        ]
+        return [self._with_tables(each) for each in schemas if isinstance(each, PostgresSchema)]
 
-    def _require_schema(self) -> PostgresSchema:
-        from syncpoint.coordinator.schema.postgresql import PostgresSchema  # needs psycopg
+    def _with_tables(self, schema: PostgresSchema) -> PostgresSchema:
+        return schema.with_tables(self.name, self._definition, CONSUMER_TABLES, RETRY_REQUESTS)
 
+    def resolve_schema(self) -> PostgresSchema:
+        """Return the outbox's schema, even if a subclass of its database lists no schemas."""
         schema = next(iter(self.schemas()), None)
-        if not isinstance(schema, PostgresSchema):
-            raise ConfigurationError(
-                f"the adapter of {self.database.name} does not describe a PostgreSQL schema, so "
-                f"the outbox of {self.name} cannot be created or monitored"
-            )
+        if schema is None:
+            schema = self._with_tables(self.database._build_schema())
         if schema.update_address is not None:
             schema.update_address()
         return schema
 
     async def create(self) -> bool:
         """Create the tables, or add the trigger. Returns False if the outbox table was complete."""
-        schema = msgspec.structs.replace(self._require_schema(), checks_access=False)
+        schema = msgspec.structs.replace(self.resolve_schema(), checks_access=False)
         return (await schema.install()).was_missing
 
     async def backlog(self) -> list[TopicBacklog]:
         """Return the unpublished rows by topic. Raises `ConfigurationError` without the table."""
         async with self._open_reader(explains_login=True) as reader:
+            await reader.limit_statements(COUNT_TIMEOUT)
             return await reader.fetch(bind_values(COUNT, self.name), TopicBacklog)
 
     async def list_other_tables(self) -> list[str]:
@@ -458,7 +456,7 @@ class Outbox:
         self, *, explains_login: bool = False
     ) -> AsyncIterator[MonitoringReader]:
         """Yield a read-only session; see `PostgresSchema.open_reader`."""
-        open_reader = self._require_schema().open_reader
+        open_reader = self.resolve_schema().open_reader
         assert open_reader is not None  # only a log's schema has none
         with self.translate_errors():
             async with open_reader(explains_login) as reader:
@@ -530,6 +528,9 @@ class OutboxDatabase(Participant, Protocol):
 
     async def _execute_once_outside_transaction(self, request: str) -> Sequence[Sequence[Any]]:
         """Commit a request on any idle connection, and return its rows as text, or raise."""
+
+    def _build_schema(self) -> PostgresSchema:
+        """Describe the database, with the means to create tables in it and to monitor it."""
 
     def _identify_timeline(self) -> str:
         """Return a text that changes when the server is replaced, promoted or restored."""

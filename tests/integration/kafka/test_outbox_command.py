@@ -107,6 +107,32 @@ def test_outbox_status_counts_pending_rows_by_topic(
     assert re.search(r"a +1 +2 +36\d\d\.\d", output) and "3 rows; the oldest has waited" in output
 
 
+async def test_server_has_30_seconds_to_count_the_backlog(database):
+    query(
+        database,
+        f"DROP TABLE IF EXISTS {TABLE}; CREATE VIEW {TABLE} AS SELECT 'events' AS participant, "
+        "current_setting('statement_timeout') AS topic, now() AS created_at, 1 AS id",
+    )
+    events = Kafka("events", UNREACHABLE_BROKER, outbox=PostgreSQL("ledger", database))
+    try:
+        assert [row.topic for row in await events.outbox.backlog()] == ["30s"]
+    finally:
+        query(database, f"DROP VIEW {TABLE}")
+
+
+async def test_outbox_works_in_a_database_that_lists_no_schema(database):
+    class WithoutSchemas(PostgreSQL):
+        def schemas(self):
+            return []
+
+    query(database, f"DROP TABLE IF EXISTS {TABLE}")
+    events = Kafka("events", UNREACHABLE_BROKER, outbox=WithoutSchemas("ledger", database))
+    assert events.outbox.schemas() == []
+    assert await events.outbox.create()
+    query(database, f"INSERT INTO {TABLE} (participant, topic) VALUES ('events', 'a')")
+    assert [(row.topic, row.rows) for row in await events.outbox.backlog()] == [("a", 1)]
+
+
 def test_outbox_status_names_malformed_row_and_fix(database, tmp_path, capsys):
     config = write_config(tmp_path, create_outbox_table(database))
     query(
