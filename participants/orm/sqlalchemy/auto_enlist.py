@@ -511,7 +511,7 @@ def _list_dialects(session: Session, added: object) -> Iterator[Dialect]:
     binds = [
         *list_session_connections(session),
         session.bind,
-        *getattr(session, "binds", {}).values(),
+        *sqlalchemy_compat.list_model_binds(session),
     ]
     if shards := sqlalchemy_compat.list_shards(session):
         binds += shards
@@ -521,11 +521,11 @@ def _list_dialects(session: Session, added: object) -> Iterator[Dialect]:
         if added is not None:
             with suppress(Exception):
                 binds.append(session.get_bind(object_mapper(added)))
-    return (bind.dialect for bind in binds if bind is not None)
+    return (bind.dialect for bind in binds if hasattr(bind, "dialect"))  # a mock may lack it
 
 
 def _may_use_enlisting_engine(session: Session) -> bool:
-    if session.bind is not None and session.bind.dialect in dialects:  # the usual case, cheaply
+    if getattr(session.bind, "dialect", None) in dialects:  # the usual case, cheaply
         return True
     if type(session).get_bind is not Session.get_bind:  # it may choose another engine later
         return True

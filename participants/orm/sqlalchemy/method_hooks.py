@@ -33,10 +33,10 @@ def _call_with_hook(
         hook(target, args[0] if args else options.get("nested", False))
     else:
         hook(target)
-    # Without a guard, another value is the application's own wrapper, which has called this one.
-    session = target.session if isinstance(target, SessionTransaction) else target
-    method = vars(target).get(name) if session in guards else None
-    if method is None or getattr(method, "func", None) is _call_with_hook:
+    # The object's attribute may be the application's own wrapper, which has called this one.
+    guard = guards.get(target.session if isinstance(target, SessionTransaction) else target)
+    method = None if guard is None else guard.find_override(target, name)
+    if method is None:
         method = getattr(type(target), name)
         if hasattr(method, "__get__"):  # a mock is not bound
             method = method.__get__(target)

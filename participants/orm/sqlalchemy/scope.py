@@ -334,6 +334,13 @@ class Guard:
         self._replaced.append((attributes, methods, previous))
         attributes |= methods
 
+    def find_override(self, target: object, name: str) -> Any:
+        """Return the method that `override` last gave to an object under a name, or None."""
+        for attributes, methods, _ in reversed(self._replaced):
+            if name in methods and attributes is vars(target):
+                return methods[name]
+        return None
+
     def _restore(self) -> None:
         del guards[self.target]
         while self._replaced:

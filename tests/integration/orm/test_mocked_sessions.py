@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from unittest.mock import patch
+from contextlib import nullcontext
+from unittest.mock import MagicMock, patch
 
 import pytest
-from sqlalchemy import create_engine, event, text
+from sqlalchemy import Connection, Engine, create_engine, event, text
 from sqlalchemy.orm import Session
 
 from tests.integration.orm.notes_app import Note, on
@@ -26,6 +27,37 @@ async def test_wrapper_of_commit_runs_once_and_commits(app, has_connected):
 
     await app.outside(request)
     assert app.stored == [1]
+
+
+@pytest.mark.parametrize("has_connected", [False, True])
+@pytest.mark.parametrize("fails", [False, True])
+async def test_wrapper_of_commit_runs_once_in_a_transaction(app, has_connected, fails):
+    def work(session):
+        session.add(Note(id=1))
+        session.commit()
+        if fails:
+            raise LookupError
+
+    def request():
+        with app.sessions() as session:
+            session.begin()
+            if has_connected:
+                session.connection()
+            session.rollback()
+            with patch.object(session, "commit", wraps=session.commit) as commit:
+                with pytest.raises(LookupError) if fails else nullcontext():
+                    app.call(lambda: work(session))
+                commit.assert_called_once_with()
+
+    await app.outside(request)
+    assert app.stored == ([] if fails else [1])
+
+
+@pytest.mark.parametrize("spec", [Engine, Connection])
+async def test_session_can_have_a_mock_as_its_bind(app, spec):
+    with Session(MagicMock(spec=spec)) as session:
+        session.add(Note(id=1))
+        assert len(session.new) == 1
 
 
 async def test_mock_of_the_class_gets_no_session(app):
@@ -96,6 +128,23 @@ async def test_session_that_chooses_its_engine_in_the_call_joins_before_its_comm
 
     def request():
         with RoutingSession() as session:
+            event.listen(session, "after_commit", commits.append)
+            session.add(Note(id=1))
+            app.call(lambda: work(session))
+
+    await app.outside(request)
+    assert app.stored == [1] and len(commits) == 1
+
+
+async def test_session_with_binds_for_models_joins_before_its_commit(app):
+    commits = []
+
+    def work(session):
+        session.commit()
+        assert commits == []
+
+    def request():
+        with Session(binds={Note: app.engine}) as session:
             event.listen(session, "after_commit", commits.append)
             session.add(Note(id=1))
             app.call(lambda: work(session))
