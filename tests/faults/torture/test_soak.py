@@ -308,7 +308,7 @@ def test_checker_detects_planted_bug_in_visits(bug: str) -> None:
 
 @pytest.mark.long
 async def test_short_soak_finds_no_violation(tmp_path: Path) -> None:
-    options = Options(seed=1, scenarios=("missing-payload-key", "proxy-restart"))
+    options = Options(seed=1, scenarios=("missing-payload-key", "paused", "proxy-restart"))
     assert await soak(options, tmp_path, print) == [], f"logs and evidence are in {tmp_path}"
 
 

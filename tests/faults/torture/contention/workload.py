@@ -79,12 +79,14 @@ class ContentionWorkload:
             await self._sale.with_id(name).start(name)
             await running.wait()
         async with asyncio.TaskGroup() as group:
-            for _ in range(1 + WAITERS[TRANSACTIONS]):
-                group.create_task(self._lock_until_timeout(f"{prefix}/{TRANSACTIONS}"))
+            for number in range(1 + WAITERS[TRANSACTIONS]):
+                # Each is its own workload, so that they can also take a small pool's reserved slot.
+                name = f"contender-{number}"
+                group.create_task(self._lock_until_timeout(f"{prefix}/{TRANSACTIONS}", name))
 
-    async def _lock_until_timeout(self, row: str) -> None:
+    async def _lock_until_timeout(self, row: str, name: str) -> None:
         with suppress(TransactionError, psycopg.Error):
-            async with self._coordinator.transaction(timeout=TIMEOUT):
+            async with self._coordinator.transaction(timeout=TIMEOUT, name=name):
                 await self._update(row)
                 await pace(2 * TIMEOUT)
 
