@@ -521,7 +521,7 @@ def _list_dialects(session: Session, added: object) -> Iterator[Dialect]:
         if added is not None:
             with suppress(Exception):
                 binds.append(session.get_bind(object_mapper(added)))
-    return (bind.dialect for bind in binds if hasattr(bind, "dialect"))  # a mock may lack it
+    return filter(None, (getattr(bind, "dialect", None) for bind in binds))  # a mock may lack it
 
 
 def _may_use_enlisting_engine(session: Session) -> bool:
