@@ -81,11 +81,15 @@ class CompletionWriter:
             self._running_flushes -= 1
         failpoint.reach("forget:after", self._failpoint_owner)
 
+    async def flush_all(self) -> None:
+        """Like `flush`, and also wait for the records that another task is writing."""
+        backoff = Backoff(0.002, 0.05)
+        while self._running_flushes:
+            await asyncio.sleep(backoff.advance())
+        await self.flush()
+
     async def flush_before_exit(self) -> None:
         """Try to write all completion records, in a process that ends without closing."""
         with suppress(TimeoutError, *LOG_ACCESS_ERRORS):  # recovery writes them instead
             async with asyncio.timeout(CLOSE_SECONDS):
-                backoff = Backoff(0.002, 0.05)
-                while self._running_flushes:
-                    await asyncio.sleep(backoff.advance())
-                await self.flush()
+                await self.flush_all()

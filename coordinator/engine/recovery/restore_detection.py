@@ -84,6 +84,7 @@ async def check_timeline(
 
 async def _committed_branches(engine: TransactionEngine, name: str) -> list[Branch]:
     """Return the participant's branches that the log records as committed and finished."""
+    await engine.completions.flush_all()  # or no process would check the latest ones
     branches = [
         branch
         async for record in scan_all_records(engine.log, unfinished_only=False)
@@ -142,6 +143,7 @@ async def detect_restores(engine: TransactionEngine, names: Iterable[str]) -> li
 async def _report_lost_commits(
     engine: TransactionEngine, name: str, participant: RestoreDetector
 ) -> None:
+    await engine.completions.flush_all()  # or no process would check the latest branches
     count = 0
     async for record in scan_all_records(engine.log, unfinished_only=False):
         if isinstance(record, UndecodableRecord):

@@ -5,14 +5,16 @@ The copy has the timeline of the original and assigns the same xids again.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
+import psycopg
 import pytest
 
-from syncpoint import Coordinator, HeuristicOutcome
-from syncpoint.coordinator.engine.recovery import sweeps
+from syncpoint import Coordinator, HeuristicOutcome, TransactionError
+from syncpoint.coordinator.engine.recovery import restore_detection, sweeps
 from syncpoint.coordinator.model import BranchOutcomeKind, Xid
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.support.participants.postgres.durable_bank import DurableBank
@@ -127,6 +129,50 @@ async def test_recover_detects_restore_soon_after_another_sweep(
         assert str(lost) in incident.gid
     finally:
         copy.close()
+
+
+async def test_lost_commit_is_reported_while_its_completion_is_being_written(
+    tmp_path, server, database, monkeypatch
+):
+    bank = DurableBank(tmp_path, clean_database(server), database)
+    copy = Copy(server)
+    try:
+        copy.take()
+        async with without_periodic_sweeps(bank) as coordinator:
+            await coordinator.recover()
+            engine = coordinator.engine()
+            finish, report = engine.log.finish, restore_detection._report_lost_commits
+            is_writing, is_reporting = asyncio.Event(), asyncio.Event()
+
+            async def finish_during_report(completions):
+                is_writing.set()
+                await is_reporting.wait()
+                await finish(completions)
+
+            async def announce_report(*args):
+                is_reporting.set()
+                await report(*args)
+
+            monkeypatch.setattr(engine.log, "finish", finish_during_report)
+            monkeypatch.setattr(restore_detection, "_report_lost_commits", announce_report)
+            lost = await bank.transfer()
+            await is_writing.wait()
+            copy.replace_origin()
+            await until(lambda: can_query(bank))
+            await restore_detection.detect_restores(engine, ["accounts"])
+            (incident,) = await bank.incidents()
+            assert str(lost) in incident.gid
+    finally:
+        copy.close()
+
+
+async def can_query(bank):
+    """Return whether a transaction reaches `accounts`, whose pool may have dead connections."""
+    with suppress(TransactionError, psycopg.OperationalError):
+        async with bank.coordinator.transaction():
+            await (await bank.accounts.connection()).execute("SELECT 1")
+        return True
+    return False
 
 
 @asynccontextmanager
