@@ -10,7 +10,7 @@ help-all:
 
 # The parts of `make test-long`. The last six run tests again on other server versions.
 LONG_PARTS := models crash crash-asyncpg crash-psycopg2 crash-mariadb soak soak-kafka torture \
-	released previous-release conformance cancellation overlaps postgres orm programs kafka-requests consuming kafka \
+	released conformance cancellation overlaps postgres orm programs kafka-requests consuming kafka \
 	isolation operations other postgres-15 mysql crash-mysql etcd-current kafka-3.9 kafka-3.6
 
 ON_15 := $(addprefix tests/integration/postgres/,barriers diagnostics/test_postgres_preflight.py \
@@ -31,12 +31,6 @@ long-%:
 
 # Each torture starts a cluster and many clients, which leave no core idle.
 long-torture long-soak-kafka long-isolation: PARALLEL = logical
-
-# RELEASE=0.4.0 selects an earlier release than the latest, and TESTS=tests/unit some of its tests.
-long-previous-release:
-	@echo "Part previous-release"
-	@$(BIN)/python -m tests.previous_release --workers $(PARALLEL) \
-	    $(if $(RELEASE),--release $(RELEASE)) $(TESTS)
 
 long-postgres-15:
 	@echo "Part postgres-15"

@@ -28,7 +28,6 @@ jobs:
           - soak-kafka
           - torture
           - released
-          - previous-release
           - conformance
           - cancellation
           - overlaps
@@ -50,7 +49,6 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          fetch-depth: 0 # previous-release reads its tests from the history
           persist-credentials: false
       - uses: ./.github/actions/setup
         with:

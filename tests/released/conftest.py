@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -21,6 +20,7 @@ from tests.released.versions import (
     RELEASE_0_6_0,
     RELEASE_0_7_0,
     RELEASE_0_8_0,
+    RELEASE_0_9_0,
     build_present,
     install_release,
     run,
@@ -84,6 +84,12 @@ def v0_8_0() -> Path:
 
 
 @pytest.fixture(scope="session")
+def v0_9_0() -> Path:
+    """Version 0.9.0."""
+    return install_release(RELEASE_0_9_0)
+
+
+@pytest.fixture(scope="session")
 def present(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The current source. The workers of a parallel run share it."""
     base = tmp_path_factory.getbasetemp()
@@ -107,35 +113,6 @@ def install_version(request: pytest.FixtureRequest) -> Callable[[str], Path]:
 def release(request: pytest.FixtureRequest, install_version: Callable[[str], Path]) -> Path:
     """An installed release. Parametrize it indirectly with its number, such as "0.1.0"."""
     return install_version(request.param)
-
-
-@pytest.fixture
-def tested_version(request: pytest.FixtureRequest) -> Callable[[Path], Path]:
-    """A function that returns the version on which a recorded release's programs must run.
-
-    That is the current source, or with SYNCPOINT_TEST_ON_RELEASE=1 the release itself.
-    """
-    if os.environ.get("SYNCPOINT_TEST_ON_RELEASE"):
-        return install_release
-    return lambda recorded: request.getfixturevalue("present")
-
-
-@pytest.fixture
-def run_program(request: pytest.FixtureRequest, tested_version, tmp_path: Path):
-    """Run a program, with DATABASE_URL on the given server and LEDGER_URL on PostgreSQL."""
-    fixture = request.getfixturevalue
-
-    def run_to_end(recorded, name, *arguments, server=None):
-        variables = {}
-        if server:
-            url = fixture("mysql_database").url if server == "mysql" else fixture("second_database")
-            variables = {"DATABASE_URL": url, "LEDGER_URL": fixture("database")}
-        version = tested_version(recorded)
-        command = (recorded / "programs" / f"{name}.py", *arguments)
-        output = run(version, *command, cwd=tmp_path, variables=variables, programs=recorded)
-        assert output == "done\n"
-
-    return run_to_end
 
 
 @pytest.fixture

@@ -223,17 +223,12 @@ if __name__ == "__main__":
     elif release == RELEASE_0_3_0:
         record_hotel(RELEASE_0_3_0 / "data.tar.xz")
     elif release == RELEASE_0_4_0:
-        record_manual(COMMITS[release], release / manual.ARCHIVE)
         record_bakery(RELEASE_0_4_0 / "data.tar.xz")
     elif release == RELEASE_0_5_0:
-        record_manual(COMMITS[release], release / manual.ARCHIVE)
         record_billing(RELEASE_0_5_0 / "data.tar.xz")
     elif release == RELEASE_0_6_0:
-        record_manual(COMMITS[release], release / manual.ARCHIVE)
         record_market(RELEASE_0_6_0 / "data.tar.xz")
     elif release == RELEASE_0_7_0:
-        record_manual(COMMITS[release], release / manual.ARCHIVE)
         record_refunds(RELEASE_0_7_0 / "data.tar.xz")
     elif release == RELEASE_0_8_0:
-        record_manual(COMMITS[release], release / manual.ARCHIVE)
         record_kitchen(RELEASE_0_8_0 / "data.tar.xz")

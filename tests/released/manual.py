@@ -32,10 +32,6 @@ PRESENT_FILES = (
     "_syncpoint_alembic.py",
     "LICENSE",
 )
-MOVED_MODULES = {"participants/kafka/outbox_table.py": "from .outbox.table import CREATE\n"}
-"""The internal modules that recorded tests import, each with the text that stands in for it."""
-LATER_TABLES = {f"public.syncpoint_{name}" for name in ("position", "dead_letter", "retry_request")}
-"""The recorded tests of migrations list all of Syncpoint's tables, so they must expect these."""
 TIMEOUT = 880
 _CACHES = shutil.ignore_patterns("__pycache__")
 
@@ -51,15 +47,7 @@ def assemble_project(release: Path, parent: Path) -> Path:
         shutil.copytree(ROOT / name, folder / name, symlinks=True, ignore=_CACHES)
     for name in PRESENT_FILES:
         shutil.copy(ROOT / name, folder)
-    for name, text in MOVED_MODULES.items():
-        (folder / name).write_text(text)
-    # The recorded tests import these fixtures by their path in 0.4.0.
-    support = folder / "tests/support"
-    shutil.copytree(support / "operations/lra", support / "coordinator/lra", dirs_exist_ok=True)
-    project = unpack_data(folder, release, ARCHIVE)
-    with (project / "tests/integration/howto/test_migrations_page.py").open("a") as tests:
-        tests.write(f"TABLES |= {LATER_TABLES!r}\n")
-    return project
+    return unpack_data(folder, release, ARCHIVE)
 
 
 def run_tests(project: Path, *arguments: str) -> subprocess.CompletedProcess[str]:

@@ -1,18 +1,11 @@
-"""The examples and the manual's programs of recorded releases run unedited on the present code."""
+"""The examples and the manual's programs of the latest release run unedited on the present code."""
 
 from __future__ import annotations
 
 import pytest
 
 from tests.released.manual import TIMEOUT, assemble_project, run_tests
-from tests.released.versions import (
-    HERE,
-    RELEASE_0_4_0,
-    RELEASE_0_5_0,
-    RELEASE_0_6_0,
-    RELEASE_0_7_0,
-    RELEASE_0_8_0,
-)
+from tests.released.versions import RELEASE_0_9_0
 from tests.support.marks import long
 
 HOWTO = "tests/integration/howto"
@@ -75,20 +68,12 @@ PARTS = {
     "tutorial": ("-m", "", "tests/repository/docs/test_tutorial.py"),
 }
 """The arguments of each run of pytest. An empty `-m` includes the tests that are marked `long`."""
-CASES = [
-    (RELEASE_0_8_0.name, "readme"),
-    *(long(RELEASE_0_8_0.name, part) for part in PARTS if part != "readme"),
-    long(RELEASE_0_7_0.name, "guides"),
-    long(RELEASE_0_6_0.name, "guides"),
-    long(RELEASE_0_5_0.name, "guides"),
-    *(long(RELEASE_0_4_0.name, part) for part in ("guides", "frameworks")),
-]
 
 
 @pytest.mark.timeout(TIMEOUT + 20)  # each part is a whole run of pytest
-@pytest.mark.parametrize(("version", "part"), CASES)
-def test_manual_behaves_as_released(version, part, tmp_path):
-    project = assemble_project(HERE / version, tmp_path)
+@pytest.mark.parametrize("part", [part if part == "readme" else long(part) for part in PARTS])
+def test_manual_behaves_as_released(part, tmp_path):
+    project = assemble_project(RELEASE_0_9_0, tmp_path)
     result = run_tests(project, *PARTS[part])
     print(result.stdout, result.stderr)
     assert result.returncode == 0

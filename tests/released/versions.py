@@ -21,21 +21,23 @@ from tests.released.dependencies import build_once, cache_path, install_dependen
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 RELEASE_0_1_0 = HERE / "0.1.0"
-"""The recorded source, programs and data of release 0.1.0."""
+"""The recorded source and data of release 0.1.0."""
 RELEASE_0_2_0 = HERE / "0.2.0"
-"""The recorded source, programs and data of release 0.2.0."""
+"""The recorded source and data of release 0.2.0."""
 RELEASE_0_3_0 = HERE / "0.3.0"
-"""The recorded source, programs and data of release 0.3.0, which reports its version as 0.2.0."""
+"""The recorded source and data of release 0.3.0, which reports its version as 0.2.0."""
 RELEASE_0_4_0 = HERE / "0.4.0"
-"""The recorded source, programs, data and manual of release 0.4.0."""
+"""The recorded source and data of release 0.4.0."""
 RELEASE_0_5_0 = HERE / "0.5.0"
-"""The recorded source, programs, data and manual of release 0.5.0."""
+"""The recorded source and data of release 0.5.0."""
 RELEASE_0_6_0 = HERE / "0.6.0"
-"""The recorded source, programs, data and manual of release 0.6.0."""
+"""The recorded source and data of release 0.6.0."""
 RELEASE_0_7_0 = HERE / "0.7.0"
-"""The recorded source, programs, data and manual of release 0.7.0."""
+"""The recorded source and data of release 0.7.0."""
 RELEASE_0_8_0 = HERE / "0.8.0"
-"""The recorded source, programs, data and manual of release 0.8.0."""
+"""The recorded source and data of release 0.8.0."""
+RELEASE_0_9_0 = HERE / "0.9.0"
+"""The recorded source, data, manual and public API of release 0.9.0."""
 COMMITS = {
     RELEASE_0_1_0: "76ae34e",
     RELEASE_0_2_0: "2b4df4d",
@@ -45,6 +47,7 @@ COMMITS = {
     RELEASE_0_6_0: "039c1f9",
     RELEASE_0_7_0: "7c54679",
     RELEASE_0_8_0: "07ae8d4",
+    RELEASE_0_9_0: "1b2bc86",
 }
 """The commit of each release, by the directory that records it."""
 DEPENDENCIES = ".dependencies"

@@ -1,1 +1,0 @@
-"""Runs a release's own tests, unedited, against the current source."""

@@ -1,1 +1,0 @@
-../../0.3.0/programs/orm_shop.py
