@@ -20,7 +20,6 @@ from syncpoint import (
     IdempotencyKeyConflict,
     LogUnavailable,
     OutcomeUnknown,
-    Settings,
     TransactionAborted,
     TransactionError,
 )
@@ -34,7 +33,6 @@ coordinator = Coordinator(
     os.environ["SYNCPOINT_LOG"],
     cluster="shop",
     participants=[accounts, ledger],
-    settings=Settings(own_tasks=True),
 )
 
 

@@ -14,7 +14,7 @@ from benchmarks.whole_path.application import (
     run_service,
     serve_orders,
 )
-from syncpoint import Coordinator, Settings
+from syncpoint import Coordinator
 from syncpoint.kafka import Kafka, run_consumers
 from syncpoint.postgres import PostgreSQL
 from syncpoint.schema import schema_statements
@@ -25,9 +25,7 @@ def create_coordinator(
 ) -> tuple[Coordinator, PostgreSQL, Kafka]:
     database = PostgreSQL(name, url)
     events = Kafka("events", servers, outbox=database, ordered=True, **options)
-    coordinator = Coordinator(
-        url, cluster=name, participants=[database, events], settings=Settings(own_tasks=True)
-    )
+    coordinator = Coordinator(url, cluster=name, participants=[database, events])
     with psycopg.connect(url) as connection:
         for statement in schema_statements(coordinator):
             connection.execute(statement)

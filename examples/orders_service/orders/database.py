@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
-from syncpoint import Coordinator, Settings
+from syncpoint import Coordinator
 from syncpoint.postgres import PostgreSQL
 
 from .settings import settings
@@ -17,5 +17,4 @@ coordinator = Coordinator(
     cluster="orders",
     service="orders",
     participants=[database],
-    settings=Settings(own_tasks=True),
 )

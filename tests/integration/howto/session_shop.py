@@ -11,7 +11,7 @@ from sqlalchemy import make_url
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
-from syncpoint import Coordinator, Settings
+from syncpoint import Coordinator
 from syncpoint.kafka import Kafka
 from syncpoint.postgres import PostgreSQL
 
@@ -19,9 +19,7 @@ url = os.environ["DATABASE_URL"]
 engine = create_async_engine(make_url(url).set(drivername="postgresql+psycopg"))
 database = PostgreSQL("shop", engine, auto_enlist="strict")  # its sessions join transactions
 events = Kafka("events", os.environ["KAFKA_SERVERS"], mode="outbox", outbox=database, ordered=True)
-coordinator = Coordinator(
-    url, cluster="shop", participants=[database, events], settings=Settings(own_tasks=True)
-)
+coordinator = Coordinator(url, cluster="shop", participants=[database, events])
 
 
 class Base(DeclarativeBase): ...

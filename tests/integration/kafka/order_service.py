@@ -13,7 +13,7 @@ from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
-from syncpoint import Coordinator, Settings
+from syncpoint import Coordinator
 from syncpoint.http import Services, TransactionMiddleware
 from syncpoint.kafka import Kafka
 from syncpoint.postgres import PostgreSQL
@@ -66,7 +66,6 @@ class OrderService:
             log,
             cluster="shop",
             participants=[database, self.events, *others],
-            settings=Settings(own_tasks=True),
         )
         self.http = None
         self._is_paused = threading.Event()

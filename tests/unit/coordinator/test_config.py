@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import json
 from pathlib import Path
 
 import pytest
@@ -158,7 +159,6 @@ ACCOUNTS = '[participants.accounts]\nkind = "postgresql"\nurl = "postgresql://ap
         ),
         (TOP + ACCOUNTS + "pool_size = true", "accounts.pool_size is True: give a number"),
         (TOP + "[settings]\ntimeout = '30 s'", "settings.timeout is '30 s': give a number"),
-        (TOP + "[settings]\nunenlisted_work = 'no'", "is 'no': give one of warn, refuse, allow"),
         (TOP + "[serve]\nhosts = 'a.example'", "serve.hosts is 'a.example': give a list such as"),
         (TOP + "[serve]\nhosts = [1]", "serve.hosts is [1]: give text in quotes"),
         (TOP + "[serve]\nport = 80800", "serve.port is 80800: give 1 to 65535"),
@@ -173,6 +173,41 @@ def test_missing_misplaced_or_wrongly_typed_key_is_reported(
     file.write_text(text, "utf-8")
     message = load_error(file)
     assert said in message and "None" not in message
+
+
+def load_setting(directory: Path, name: str, value: object, source: str) -> Settings:
+    if source == "code":
+        return Settings(**{name: value}).validate()
+    written = json.dumps(value)
+    if source == "environment":
+        written = '"${SYNCPOINT_TEST_UNSET:-' + written.strip('"') + '}"'
+    file = directory / "syncpoint.toml"
+    file.write_text(f"{TOP}[settings]\n{name} = {written}\n", "utf-8")
+    return config.load(file).settings
+
+
+@pytest.mark.parametrize("source", ["code", "file", "environment"])
+@pytest.mark.parametrize(
+    ("name", "value", "fix"),
+    [
+        ("unenlisted_work", "warn", "not_supported"),
+        ("unenlisted_work", "allow", "not_supported"),
+        ("own_tasks", False, "contextvars.Context"),
+    ],
+)
+def test_unsafe_setting_is_rejected(
+    tmp_path: Path, name: str, value: object, fix: str, source: str
+) -> None:
+    with pytest.raises(ConfigurationError, match=f"{name} is {value!r}.*delete the setting.*{fix}"):
+        load_setting(tmp_path, name, value, source)
+
+
+@pytest.mark.parametrize("source", ["code", "file", "environment"])
+@pytest.mark.parametrize(("name", "value"), [("unenlisted_work", "refuse"), ("own_tasks", True)])
+def test_safe_setting_equals_the_default(
+    tmp_path: Path, name: str, value: object, source: str
+) -> None:
+    assert load_setting(tmp_path, name, value, source) == Settings()
 
 
 def test_byte_order_mark_and_line_endings_are_accepted(tmp_path: Path) -> None:
