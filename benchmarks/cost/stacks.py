@@ -56,7 +56,7 @@ def _create_participants(sources: Sequence[Any], mode: str) -> list[PostgreSQL]:
     if mode not in SYNCPOINT_MODES:
         return []
     return [
-        PostgreSQL(name, source, auto_enlist=mode == "auto")
+        PostgreSQL(name, source, auto_enlist="strict" if mode == "auto" else False)
         for name, source in zip(("accounts", "ledger"), sources, strict=True)
     ]
 

@@ -90,7 +90,7 @@ def build_sqlalchemy_async(driver: str, url: str) -> Database:
         async with AsyncSession(engine) as session, session.begin():
             await (await session.connection()).exec_driver_sql(statement, values)
 
-    return create_participant(url, engine, auto_enlist=True), execute
+    return create_participant(url, engine, auto_enlist="strict"), execute
 
 
 def build_sqlalchemy_sync(driver: str, url: str) -> Database:
@@ -103,7 +103,7 @@ def build_sqlalchemy_sync(driver: str, url: str) -> Database:
         with Session(engine) as session, session.begin():
             session.connection().exec_driver_sql(statement, values)
 
-    return create_participant(url, engine, auto_enlist=True), execute
+    return create_participant(url, engine, auto_enlist="strict"), execute
 
 
 def build_django(url: str) -> Database:

@@ -140,9 +140,8 @@ class MySQL:
         pool_size: Maximum number of transactions that use this database concurrently. Up to four
             more connections are used for recovery and deadlock detection, and as many as
             `pool_size` for snapshots.
-        auto_enlist: Make every session and connection of the engine join the transaction in which
-            it is used. With `"strict"`, only the changes for which the
-            application calls `commit()` are stored.
+        auto_enlist: With `"strict"`, every session and connection of the engine joins the
+            transaction in which it is used. Call its `commit()` before the function returns.
 
     Raises:
         ConfigurationError: An argument is invalid.
@@ -154,7 +153,7 @@ class MySQL:
         url: URLSource | Engine | AsyncEngine,
         *,
         pool_size: int = _DEFAULT_POOL_SIZE,
-        auto_enlist: bool | Literal["strict"] = False,
+        auto_enlist: Literal[False, "strict"] = False,
     ) -> None:
         self._name = check_name(name)
         self._engine: Any = url if hasattr(url, "dialect") else None
@@ -311,7 +310,7 @@ class MySQL:
         return _current_reader(self, method, blocking=blocking) if lock is None else None
 
     def _load_sqlalchemy(
-        self, *, auto_enlist: bool | Literal["strict"] = False
+        self, *, auto_enlist: Literal[False, "strict"] = False
     ) -> SQLAlchemyIntegration:
         if self._sqlalchemy is None:
             with requires_extra("sqlalchemy"):

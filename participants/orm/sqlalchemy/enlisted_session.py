@@ -92,7 +92,7 @@ class SessionGuard(Guard):
         get_bind = self.session.get_bind
         self.shared = guards[connection].shared
         if guards[connection].mode is EnlistMode.STRICT:
-            guards[connection].mode = EnlistMode.LENIENT  # returning commits this session
+            guards[connection].mode = EnlistMode.PROVIDED
 
         def get_connection(*args: Any, **options: Any) -> Connection:
             engine: Engine = get_bind(*args, **options).engine

@@ -27,32 +27,26 @@ kept: WeakSet[InstanceState[Any]] = WeakSet()
 
 
 def load_columns(
-    session: Session,
-    find_connection: Callable[[Mapper[Any], object], Connection | None],
-    *,
-    is_stale: bool = False,
+    session: Session, find_connection: Callable[[Mapper[Any], object], Connection | None]
 ) -> None:
     """Load attributes that a flush has expired, such as those with `onupdate=func.now()`.
 
-    With `is_stale`, also reload the loaded ones. `find_connection` takes a mapper and a shard.
+    `find_connection` takes a mapper and a shard.
     """
     groups: dict[tuple[Mapper[Any], object], list[InstanceState[Any]]] = {}
     for state in session.identity_map.all_states():
-        if (is_stale or state.expired_attributes) and not state.expired:
+        if state.expired_attributes and not state.expired:
             groups.setdefault((state.mapper, state.identity_token), []).append(state)
     for (mapper, shard), states in groups.items():
         if (connection := find_connection(mapper, shard)) is not None:
             for start in range(0, len(states), LOAD_BATCH_SIZE):
-                _load_batch(mapper, states[start : start + LOAD_BATCH_SIZE], connection, is_stale)
+                _load_batch(mapper, states[start : start + LOAD_BATCH_SIZE], connection)
 
 
 def _load_batch(
-    mapper: Mapper[Any], states: list[InstanceState[Any]], connection: Connection, is_stale: bool
+    mapper: Mapper[Any], states: list[InstanceState[Any]], connection: Connection
 ) -> None:
     names = set().union(*(state.expired_attributes for state in states))
-    if is_stale:
-        names.update(each.key for each in mapper.column_attrs if not each.deferred)
-        names.update(*(state.dict for state in states))
     columns = {
         attribute.key: attribute.columns[0]
         for attribute in mapper.column_attrs
@@ -70,7 +64,7 @@ def _load_batch(
         if (instance := state.obj()) is None:  # garbage collected during the query
             continue
         for name, value in zip(columns, rows.get(tuple(state.identity or ()), ()), strict=False):
-            if is_stale or name in state.expired_attributes:
+            if name in state.expired_attributes:
                 set_committed_value(instance, name, value)
 
 
@@ -99,16 +93,11 @@ def copy_loaded(state: InstanceState[Any]) -> dict[str, Any]:
     return values
 
 
-def discard_changes(session: Session) -> None:
-    """Drop unflushed changes, and leave the unchanged attributes loaded."""
-    for instance in list(session.deleted):
-        session.add(instance)
+def skip_unchanged(session: Session) -> None:
+    """Keep a flush from firing listeners for dirty objects whose values are all unchanged."""
     for instance, values in [(each, copy_loaded(inspect(each))) for each in session.dirty]:
         session.expire(instance)
         restore_values(inspect(instance), values)
-    for instance in list(session.new):
-        if instance in session:  # or a cascade has removed it
-            session.expunge(instance)
 
 
 def restore_values(state: InstanceState[Any], values: Mapping[str, Any]) -> None:
@@ -162,21 +151,14 @@ def refresh_kept(session: Session) -> Iterator[None]:
             state.expired = False
 
 
-@contextmanager
-def suspend_expiry(session: Session, is_suspended: bool = True) -> Iterator[None]:
-    """Keep a commit in the block from expiring the session's objects."""
-    expires = session.expire_on_commit
-    session.expire_on_commit = expires and not is_suspended
-    try:
-        yield
-    finally:
-        session.expire_on_commit = expires
-
-
 def commit_without_expiry(session: Session) -> None:
     """Commit, and defer the expiry of objects until the session is next used."""
-    with suspend_expiry(session):
+    expires = session.expire_on_commit
+    session.expire_on_commit = False
+    try:
         Session.commit(session)
+    finally:
+        session.expire_on_commit = expires
     if session.expire_on_commit and session.identity_map:
         defer_expiry(session, session.identity_map.all_states())
 

@@ -39,7 +39,7 @@ from .local_settings import (
 from .method_hooks import call_before
 from .scope import guards
 from .session_settings import SessionSettings
-from .shared_connection import MODES, end_locally
+from .shared_connection import MODES
 from .state import (
     ConnectionOptions,
     LocalSettings,
@@ -141,7 +141,7 @@ class SessionCheckpoint:
         inherited = None if holder is None else RootState.of(holder)
         self.settings = SessionSettings(session, inherited)
         self.is_in_block = sqlalchemy_compat.is_in_block(session)
-        self.options = get_options(root) if root else (inherited and inherited.options) or {}
+        self.options = _get_options(root) if root else (inherited and inherited.options) or {}
         self._transaction: ref[Any] = ref(transaction)  # a connection may keep the checkpoint
         self.session = session
         self._is_async = dialect.is_async
@@ -320,7 +320,7 @@ class SessionCheckpoint:
         state.settings = settings.saved
         state.is_optional = is_optional
         state.retried_name = retried_name
-        reuse_options(root, options)
+        _reuse_options(root, options)
         if is_optional:
             call_before(session, {"begin": end_optional_transaction})
         if settings.are_lost:
@@ -431,7 +431,7 @@ def undo_begin(transaction: SessionTransaction, connection: Connection) -> None:
     is_unjoined_bind = connection is transaction.session.bind and connection not in guards
     if not (is_unjoined_bind and has_server_transaction(connection)):
         with suppress(Exception):  # must not hide the first error
-            end_locally(sqlalchemy_compat.forget_connection, transaction, connection)
+            sqlalchemy_compat.forget_connection(transaction, connection)
 
 
 def _reject(transaction: Transaction, message: str) -> NoReturn:
@@ -478,7 +478,7 @@ def _is_only_change(state: Any, removed: object) -> bool:
     return len(items) == 1 and items[0] is removed
 
 
-def get_options(root: SessionTransaction | None) -> ConnectionOptions:
+def _get_options(root: SessionTransaction | None) -> ConnectionOptions:
     """Return the options that a session's transaction has added to those of its engines."""
     if root is None:
         return {}
@@ -494,7 +494,7 @@ def get_options(root: SessionTransaction | None) -> ConnectionOptions:
     return found
 
 
-def reuse_options(root: SessionTransaction, options: ConnectionOptions) -> None:
+def _reuse_options(root: SessionTransaction, options: ConnectionOptions) -> None:
     """Give the connections of a session's transaction the options of an earlier one."""
 
     def get_defaults(bind: Engine | Connection) -> dict[str, Any]:

@@ -28,8 +28,6 @@ from sqlalchemy.pool.events import PoolEvents
 from syncpoint.coordinator.runtime.asyncio_compat import class_uses, require_names
 from syncpoint.coordinator.runtime.posix import get_start_time
 
-OPEN_BLOCK = dict.fromkeys(("_transaction_is_active", "_rollback_can_be_called"), lambda: True)
-"""The methods with which an ended transaction lets its `with` block continue."""
 ACQUIRE_CONNECTION = "_connection_for_bind"
 """The method in which a session's transaction begins on a connection, or sends its SAVEPOINT."""
 EXECUTION_GLOBALS = vars(sqlalchemy.engine.default)
@@ -57,7 +55,7 @@ def verify() -> None:
         "Session._flushing": class_uses(Session, "_flushing"),
         "Session._new": class_uses(Session, "_new"),
     }
-    for name in ("_restore_snapshot", "_connection_for_bind", *OPEN_BLOCK):
+    for name in ("_restore_snapshot", "_connection_for_bind", "_transaction_is_active"):
         present[f"SessionTransaction.{name}"] = hasattr(SessionTransaction, name)
     for name in ("_state", "_new", "_deleted", "_key_switches"):
         present[f"SessionTransaction.{name}"] = class_uses(SessionTransaction, name)
