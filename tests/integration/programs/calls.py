@@ -104,7 +104,7 @@ class RunningCall:
             with self.model.lock:
                 transaction.committed = outcome is Outcome.COMMITTED
                 # One that ends during the `before_commit` callbacks is still in time.
-                if transaction.joined_functions and self.model.configuration.own_tasks:
+                if transaction.joined_functions:
                     transaction.must_abort = "a function that had joined was still running"
                 inner.end_transaction()
 

@@ -17,19 +17,19 @@ ROTATION = (
     ("sqlalchemy-psycopg", False),
     ("django", False),
     ("sqlalchemy-psycopg", "strict"),
-    ("sqlalchemy-psycopg-sync", True),
+    ("sqlalchemy-psycopg-sync", "strict"),
     ("psycopg", False),
     ("sqlalchemy-psycopg-sync", "strict"),
-    ("sqlalchemy-asyncpg", True),
+    ("sqlalchemy-asyncpg", "strict"),
     ("sqlalchemy-psycopg2", False),
     ("sqlalchemy-asyncpg", "strict"),
     ("psycopg-sync", False),
-    ("sqlalchemy-psycopg", True),
+    ("sqlalchemy-psycopg", False),
     ("sqlalchemy-psycopg2", "strict"),
     ("sqlalchemy-asyncpg", False),
     ("django", False),
     ("sqlalchemy-psycopg", "strict"),
-    ("sqlalchemy-psycopg2", True),
+    ("sqlalchemy-psycopg2", False),
     ("sqlalchemy-psycopg-sync", False),
 )
 """The stack and the `auto_enlist` of successive blocks."""
@@ -56,7 +56,6 @@ class Configuration:
     stack: str
     layout: str
     auto_enlist: bool | str = False
-    own_tasks: bool = True
     ordered: bool = False
     has_broker: bool = False
     has_connection_sends: bool = True
@@ -104,7 +103,6 @@ def configure(seed):
         stack,
         LAYOUTS[block % len(LAYOUTS)],
         auto_enlist,
-        own_tasks=chooser.random() < 0.7,
         ordered=chooser.random() < 0.5,
         has_broker=block % BROKER_PERIOD == BROKER_PERIOD - 1,
     )

@@ -92,11 +92,8 @@ class Frame:
     def must_not_write(self):
         """True if a late task's write must raise: see "Concurrent tasks and threads"."""
         transaction = self.transaction
-        own_tasks = self.model.configuration.own_tasks
-        has_written = self.task in transaction.writers
-        if transaction.exit == "raised" or (transaction.has_ended and not transaction.committed):
-            return own_tasks or self.is_joined or has_written
-        return own_tasks and has_written
+        has_aborted = transaction.has_ended and not transaction.committed
+        return transaction.exit == "raised" or has_aborted or self.task in transaction.writers
 
     def has_suspended(self, other):
         return other.is_active and other.transaction is not self.transaction

@@ -107,7 +107,7 @@ class World:
             addresses["log"],
             cluster="shop",
             participants=[*databases, events, self._service.participant],
-            settings=Settings(own_tasks=configuration.own_tasks, **SETTINGS),
+            settings=Settings(**SETTINGS),
         )
         outbox = schema_statements(self.coordinator, participants=["events"], log=False)
         self._tables[0].add_outbox(outbox)
