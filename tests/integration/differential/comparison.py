@@ -37,7 +37,6 @@ class Difference(Enum):
     CLOSE = "Closes a session without `commit()`"
     NO_COMMIT = "Returns without calling a session's `commit()`"
     DROPPED_SESSION = "Drops a session without closing it"
-    ACCEPTED_CALL = "Relies on SQLAlchemy to reject a call"
     UNSUPPORTED = "Uses `twophase=True` or `invalidate()`"
     AFTER_COMMIT = "Continues after a session's `commit()`"
     OTHER_THREAD = (

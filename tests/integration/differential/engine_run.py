@@ -40,16 +40,15 @@ from tests.integration.differential.databases import AUDIT, Database
 BLOCKING = ("psycopg", "psycopg2", "pymysql")
 _OWN_DRIVERS = ("psycopg", "psycopg_async", "pymysql", "aiomysql")
 
-AUTO, ENLIST, SESSION, CONNECTION = "auto", "enlist", "session", "connection"
-"""The participant has the engine: `auto_enlist`, `enlist(flush_on_commit=True)`, or its methods."""
+ENLIST, SESSION, CONNECTION = "enlist", "session", "connection"
+"""The participant has the engine: `enlist(flush_on_commit=True)`, or its methods."""
 URL_SESSION, URL_CONNECTION, ENLIST_DRIVER = "url_session", "url_connection", "enlist_driver"
 """The participant has a URL: its two methods, or `enlist()` with the driver's connection."""
 URL_ENLIST = "url_enlist"
 """The participant has a URL, and `enlist()` gets the application's session, with no options."""
 STRICT = "strict"
 """`auto_enlist="strict"`. The function ends with `commit()`, as the plain run does."""
-AUTOMATIC = (AUTO, STRICT)
-OWN_SESSIONS = (*AUTOMATIC, ENLIST)
+OWN_SESSIONS = (STRICT, ENLIST)
 ENGINE_SESSIONS = (*OWN_SESSIONS, SESSION)
 SESSIONS = (*ENGINE_SESSIONS, URL_SESSION, URL_ENLIST)
 ENGINES = (*ENGINE_SESSIONS, CONNECTION)
@@ -61,7 +60,6 @@ SETUPS = [
     for way in (*SESSIONS, CONNECTION, *DRIVERS)
     for driver in KINDS
     if driver in _OWN_DRIVERS or not way.startswith("url")
-    if way != STRICT or layout == "two"  # the mode does not affect the commit protocol
 ]
 
 _await = getattr(util, "await_", None) or util.await_only  # renamed in SQLAlchemy 2.1
@@ -127,7 +125,7 @@ class EngineRun(Run):
             stack.callback(self.engine.dispose)
             if not self.is_plain:
                 source = self.given if way in ENGINES else self.main.url
-                mode = "strict" if way == STRICT else way == AUTO
+                mode = "strict" if way == STRICT else False
                 kind = MySQL if self.is_mysql else PostgreSQL
                 main = kind("main", source, auto_enlist=mode, **self.participant_options())
                 both = [main, PostgreSQL("audit", self.audit.url)][: 1 + self.is_audited]
@@ -223,7 +221,7 @@ class EngineRun(Run):
                 execute(wait(self.participants[1].connection()), AUDIT)
             if target is None:
                 return wait(main.session() if way in SESSIONS else main.connection())
-            if way not in AUTOMATIC:
+            if way != STRICT:
                 options = {"flush_on_commit": True} if way == ENLIST else {}
                 wait(main.enlist(self.proxies[target], **options))
             return self.proxies[target]

@@ -32,8 +32,6 @@ from tests.integration.differential.comparison import (
     differs,
 )
 from tests.integration.differential.engine_run import (
-    AUTO,
-    AUTOMATIC,
     ENGINE_SESSIONS,
     ENLIST,
     OWN_SESSIONS,
@@ -78,10 +76,6 @@ TENANT_ITEM = Item.__table__.to_metadata(MetaData(), schema="tenant")
 def state(instance):
     names = ("transient", "pending", "persistent", "deleted", "detached")
     return next(name for name in names if getattr(inspect(instance), name))
-
-
-def is_lenient(run):
-    return run.setup.way != STRICT
 
 
 def refuse(*_):
@@ -401,14 +395,14 @@ def session_bound_to_connection(run):
 # Sessions and connections that the function opens.
 
 
-@body(*AUTOMATIC)
+@body(STRICT)
 def sessionmaker_begin_blocks(run, _):
     for _ in range(2):
         with sessionmaker(run.engine).begin() as session:
             take(session)
 
 
-@body(*AUTOMATIC)
+@body(STRICT)
 def sessions_and_connections_in_turn(run, _):
     with run.engine.begin() as connection:
         execute(connection, TAKE)
@@ -421,7 +415,7 @@ def sessions_and_connections_in_turn(run, _):
         return execute(connection, QUANTITIES)
 
 
-@body(*AUTOMATIC)
+@body(STRICT)
 def reading_session_closes_without_commit(run, outer):
     with Session(run.engine) as session:
         quantity = session.get_one(Item, 2).quantity
@@ -431,7 +425,7 @@ def reading_session_closes_without_commit(run, outer):
         return execute(connection, "SELECT quantity FROM item WHERE id = 2")
 
 
-@body(*AUTOMATIC)
+@body(STRICT)
 def overlapping_sessions(run, outer):
     take(outer)
     outer.flush()
@@ -440,18 +434,14 @@ def overlapping_sessions(run, outer):
     take(outer)
 
 
-@body(*AUTOMATIC, **differs(Difference.SHARED_CONNECTION, outcomes=["9"]))
+@body(STRICT, **differs(Difference.SHARED_CONNECTION, outcomes=["9"]))
 def second_session_reads_uncommitted_write(run, outer):
     execute(outer, TAKE)
     with Session(run.engine) as inner:
         return inner.get_one(Item, 1).quantity
 
 
-@body(
-    *AUTOMATIC,
-    **differs(Difference.ROLLBACK, outcomes=[ABORTED], stored=""),
-    when=lambda run: run.setup.way == AUTO,
-)
+@body(STRICT)
 def reading_session_rolls_back(run, outer):
     execute(outer, TAKE)
     with Session(run.engine) as inner:
@@ -459,7 +449,7 @@ def reading_session_rolls_back(run, outer):
         inner.rollback()
 
 
-@body(*AUTOMATIC)
+@body(STRICT)
 def sessions_with_savepoints_in_turn(run, _):
     for name in ("nut", "bolt"):
         with sessionmaker(run.engine).begin() as session, run.catching(), session.begin_nested():
@@ -468,7 +458,7 @@ def sessions_with_savepoints_in_turn(run, _):
         take(session)
 
 
-@body(*AUTOMATIC)
+@body(STRICT)
 def object_outlives_its_session(run, _):
     with Session(run.engine, expire_on_commit=False) as session, session.begin():
         session.add(pin := Item(name="pin", quantity=1))
@@ -478,13 +468,13 @@ def object_outlives_its_session(run, _):
     return state(pin)
 
 
-@body(*AUTOMATIC, **differs(Difference.CLOSE, outcomes=[ABORTED]))
+@body(STRICT, **differs(Difference.CLOSE, outcomes=[ABORTED]))
 def writing_session_closes_without_commit(run, _):
     with Session(run.engine) as session:
         execute(session, TAKE)
 
 
-@body(*AUTOMATIC, when=is_lenient, **differs(Difference.CLOSE, outcomes=[ABORTED], stored=""))
+@body(STRICT)
 def caught_exception_leaves_half_of_the_work(run, outer):
     with run.catching(), Session(run.engine) as session:
         take(session)
@@ -492,13 +482,13 @@ def caught_exception_leaves_half_of_the_work(run, outer):
     outer.add(Item(name="pin"))
 
 
-@body(*AUTOMATIC, **differs(Difference.CLOSE, outcomes=[ABORTED]))
+@body(STRICT, **differs(Difference.CLOSE, outcomes=[ABORTED]))
 def writing_connection_closes_without_commit(run, _):
     with run.engine.connect() as connection:
         execute(connection, f"/* a comment */ {TAKE}")
 
 
-@body(*AUTOMATIC, only=POSTGRESQL)
+@body(STRICT, only=POSTGRESQL)
 def session_with_settings_closes_without_commit(run, _):
     with Session(run.engine) as session:
         execute(session, "SET LOCAL app.tenant = 'acme'")
@@ -512,7 +502,7 @@ def enlisted_session_closes_without_commit(run, session):
 
 
 @body(
-    *AUTOMATIC,
+    STRICT,
     **differs(Difference.SHARED_CONNECTION, outcomes=["raised TransactionError"], stored=""),
 )
 def autocommit_connection(run, _):
@@ -520,14 +510,14 @@ def autocommit_connection(run, _):
         execute(connection, TAKE)
 
 
-@body(*AUTOMATIC, raises=True, **differs(Difference.COMMIT, stored=""))
+@body(STRICT, raises=True, **differs(Difference.COMMIT, stored=""))
 def engine_begin_then_exception(run, _):
     with run.engine.begin() as connection:
         execute(connection, TAKE)
     refuse()
 
 
-@body(*AUTOMATIC)
+@body(STRICT)
 def scoped_session_is_removed(run, _):
     registry = scoped_session(sessionmaker(run.engine))
     take(registry())
@@ -535,7 +525,7 @@ def scoped_session_is_removed(run, _):
     registry.remove()
 
 
-@body(*AUTOMATIC)
+@body(STRICT)
 def binds_and_engine_copy(run, _):
     engine = run.engine.execution_options(schema_translate_map={"tenant": None})
     with Session(binds={Item: engine}) as session, session.begin():
@@ -544,20 +534,13 @@ def binds_and_engine_copy(run, _):
         connection.execute(insert(TENANT_ITEM), {"name": "pin"})
 
 
-@body(*AUTOMATIC)
+@body(STRICT)
 def commit_shows_a_write_in_sql(run, session):
     bolt = session.get_one(Item, 1)
     execute(session, TAKE)
     session.commit()
     run.seen.events.append(f"in transaction: {session.in_transaction()}")
     bolt.quantity -= 2
-
-
-@body(AUTO, **differs(Difference.ROLLBACK, outcomes=[ABORTED], stored=""))
-def rollback_of_committed_writes(run, session):
-    take(session)
-    session.commit()
-    session.rollback()
 
 
 @body(STRICT)
@@ -573,14 +556,14 @@ def rollback_after_commit(run, session):
         return connection.in_transaction()
 
 
-@body(*AUTOMATIC, **differs(Difference.ROLLBACK, outcomes=[ABORTED]))
+@body(STRICT, **differs(Difference.ROLLBACK, outcomes=[ABORTED]))
 def rollback_of_a_raw_cursors_write(run, session):
     session.connection().connection.cursor().execute(TAKE)
     execute(session, QUANTITIES)
     session.rollback()
 
 
-@body(*AUTOMATIC)
+@body(STRICT)
 def each_block_has_its_events(run, _):
     seen = []
     with Session(run.engine) as session:
@@ -592,12 +575,12 @@ def each_block_has_its_events(run, _):
     return seen
 
 
-@body(*AUTOMATIC, when=is_lenient, **differs(Difference.NO_COMMIT, stored="bolt=9"))
+@body(STRICT, **differs(Difference.NO_COMMIT, outcomes=[ABORTED]))
 def open_session_is_not_committed(run, _):
     take(run.session())
 
 
-@body(*AUTOMATIC, **differs(Difference.DROPPED_SESSION, outcomes=["'persistent'"]))
+@body(STRICT, **differs(Difference.DROPPED_SESSION, outcomes=["'persistent'"]))
 def dropped_session_releases_its_objects(run, _):
     session = Session(run.engine)
     bolt = session.get_one(Item, 1)
@@ -607,7 +590,7 @@ def dropped_session_releases_its_objects(run, _):
     return state(bolt)
 
 
-@body(*AUTOMATIC, when=is_lenient, **differs(Difference.ACCEPTED_CALL, events=[]))
+@body(STRICT)
 def invalid_calls_are_caught(run, _):
     with Session(run.engine, autobegin=False) as session:
         with session.begin():
@@ -620,7 +603,7 @@ def invalid_calls_are_caught(run, _):
         assert bolt.quantity == 10
 
 
-@body(*AUTOMATIC, **differs(Difference.UNSUPPORTED, outcomes=[REJECTED]))
+@body(STRICT, **differs(Difference.UNSUPPORTED, outcomes=[REJECTED]))
 def twophase_session(run, _):
     with Session(run.engine, twophase=True) as session:
         session.begin()
@@ -632,14 +615,14 @@ def session_is_invalidated(run, session):
     session.invalidate()
 
 
-@body(*AUTOMATIC, only=POSTGRESQL, **differs(Difference.AFTER_COMMIT, outcomes=["True"]))
+@body(STRICT, only=POSTGRESQL, **differs(Difference.AFTER_COMMIT, outcomes=["True"]))
 def local_setting_after_commit(run, session):
     execute(session, "SET LOCAL work_mem = '77kB'")
     session.commit()
     return execute(session, "SHOW work_mem") == [("77kB",)]
 
 
-@body(*AUTOMATIC, **differs(Difference.SHARED_CONNECTION, outcomes=[ABORTED], stored=""))
+@body(STRICT, **differs(Difference.SHARED_CONNECTION, outcomes=[ABORTED], stored=""))
 def savepoint_around_another_session_rolls_back(run, outer):
     with outer.connection().begin_nested() as savepoint:
         with sessionmaker(run.engine).begin() as inner:
@@ -647,7 +630,7 @@ def savepoint_around_another_session_rolls_back(run, outer):
         savepoint.rollback()
 
 
-@body(*AUTOMATIC)
+@body(STRICT)
 def savepoint_after_another_session_rolls_back(run, outer):
     with outer.connection().begin_nested():
         with sessionmaker(run.engine).begin() as inner:
@@ -665,14 +648,14 @@ def open_sharded(run):
     return run.cleanup.enter_context(session)
 
 
-@body(*AUTOMATIC)
+@body(STRICT)
 def sharded_session_computes_a_column(run, _):
     with open_sharded(run) as session, session.begin():
         bolt = session.get_one(Item, 1)
         bolt.quantity = Item.quantity * 2
 
 
-@program(*AUTOMATIC, raises=True)
+@program(STRICT, raises=True)
 def sharded_session_forgets_an_aborted_object(run):
     session = open_sharded(run)
     run.call(lambda _: (session.add(Item(name="pin")), refuse()))
@@ -681,7 +664,7 @@ def sharded_session_forgets_an_aborted_object(run):
     session.commit()
 
 
-@body(*AUTOMATIC, raises=True, **differs(Difference.COMMIT, events=[], stored=""))
+@body(STRICT, raises=True, **differs(Difference.COMMIT, events=[], stored=""))
 def routing_session_commits_before_exception(run, _):
     class WritesToPrimary(Session):
         def get_bind(self, *_, **__):
@@ -721,7 +704,7 @@ def after_begin_listener_runs_sql(run):
     run.call(lambda db: db.add(Item(name="pin")), session)
 
 
-@body(*AUTOMATIC, only=POSTGRESQL)
+@body(STRICT, only=POSTGRESQL)
 def after_begin_listener_sets_each_tenant(run, session):
     def set_tenant(db, _, connection):
         execute(connection, f"SET LOCAL app.tenant = '{db.info['tenant']}'")
@@ -733,7 +716,7 @@ def after_begin_listener_sets_each_tenant(run, session):
         session.commit()
 
 
-@body(*AUTOMATIC)
+@body(STRICT)
 def before_commit_listener_audits_changes(run, session):
     def audit(db):
         for item in db.dirty:
@@ -771,7 +754,7 @@ def after_commit_listener_fails(run, session):
     take(session)
 
 
-@body(*AUTOMATIC)
+@body(STRICT)
 def after_commit_listener_of_closed_session(run, _):
     factory = sessionmaker(run.engine)
     run.listen(factory, "after_commit")
@@ -802,7 +785,7 @@ def statement_events(run):
 
 @program(
     *ENGINE_SESSIONS,
-    when=is_lenient,
+    when=lambda run: run.setup.way != STRICT,
     **differs(Difference.COMMIT_EVENT, events=["commit [bolt=9]"]),
 )
 def commit_event(run):
@@ -810,7 +793,7 @@ def commit_event(run):
     run.call(take)
 
 
-@body(*AUTOMATIC, raises=True, **differs(Difference.COMMIT_EVENT, stored=""))
+@body(STRICT, raises=True, **differs(Difference.COMMIT_EVENT, stored=""))
 def commit_event_before_exception(run, session):
     run.listen(run.engine, "commit")
     take(session)
@@ -959,7 +942,7 @@ def async_begin_block(run):
     run.call(work)
 
 
-@program(*AUTOMATIC, only=ASYNC)
+@program(STRICT, only=ASYNC)
 def session_per_task(run):
     async def add(name):
         async with async_sessionmaker(run.given).begin() as session:

@@ -16,13 +16,13 @@ SCENARIOS = [*sql_scenarios.SCENARIOS, *sqlalchemy_scenarios.SCENARIOS]
 
 SAMPLE_SETUPS = {
     "postgresql": """
-        psycopg-auto-two psycopg_async-auto-one asyncpg-auto-log psycopg2-enlist-one
+        psycopg-strict-two psycopg_async-strict-one asyncpg-strict-log psycopg2-enlist-one
         asyncpg-enlist-two psycopg_async-session-log psycopg-url_session-one psycopg2-connection-two
         psycopg_async-url_connection-two asyncpg-enlist_driver-one psycopg2-enlist_driver-log
-        psycopg_async-strict-two psycopg-url_enlist-one""",
+        psycopg-url_enlist-one""",
     "mysql": """
-        pymysql-auto-one asyncmy-auto-two aiomysql-enlist-log pymysql-session-two
-        aiomysql-url_connection-one pymysql-enlist_driver-two pymysql-strict-two""",
+        pymysql-strict-one asyncmy-strict-two aiomysql-enlist-log pymysql-session-two
+        aiomysql-url_connection-one pymysql-enlist_driver-two""",
 }
 SAMPLE = {
     setup: scenarios

@@ -21,8 +21,6 @@ from syncpoint.postgres import PostgreSQL
 from tests.integration.differential.comparison import KINDS, Setup
 from tests.integration.differential.databases import AUDIT, Database
 from tests.integration.differential.engine_run import (
-    AUTO,
-    AUTOMATIC,
     BLOCKING,
     ENGINES,
     ENLIST,
@@ -42,7 +40,7 @@ from tests.support.tools import ROOT
 
 SAMPLE = {
     *((driver, STRICT) for driver in ("psycopg", "asyncpg", "pymysql", "aiomysql")),
-    *(("psycopg2", AUTO), ("psycopg_async", URL_CONNECTION), ("pymysql", ENLIST_DRIVER)),
+    *(("psycopg2", STRICT), ("psycopg_async", URL_CONNECTION), ("pymysql", ENLIST_DRIVER)),
 }
 ADAPTERS = {"postgresql": PostgreSQL, "mysql": MySQL}
 
@@ -85,7 +83,7 @@ def list_writers(run: EngineRun, participant: Any) -> list[Callable[[], object]]
         target = wait(participant.session() if way in SESSIONS else participant.connection())
         execute(getattr(target, "sync_session", target), INSERT)
 
-    if way in AUTOMATIC:
+    if way == STRICT:
         return [add_object, use_engine, use_raw_connection]
     return [enlist if way in (ENLIST, URL_ENLIST, ENLIST_DRIVER) else ask_participant]
 
@@ -123,7 +121,7 @@ def check_setup(setup: Setup, main: Database, audit: Database) -> None:
         run.engine = getattr(run.given, "sync_engine", run.given)
         stack.callback(run.engine.dispose)
         source = run.given if setup.way in ENGINES else outage.database.url
-        mode = STRICT if setup.way == STRICT else setup.way == AUTO
+        mode = STRICT if setup.way == STRICT else False
         both = [
             ADAPTERS[main.kind]("main", source, auto_enlist=mode),
             PostgreSQL("audit", audit.url),
@@ -139,7 +137,7 @@ def check_setup(setup: Setup, main: Database, audit: Database) -> None:
 
         def work(body: Callable[[], object]) -> None:
             execute(wait(both[1].connection()), AUDIT)
-            if setup.way in AUTOMATIC:  # a session needs a database only for a statement
+            if setup.way == STRICT:  # a session needs a database only for a statement
                 with Session(binds={Item: run.engine}) as unused:
                     unused.begin()
                     unused.commit()
@@ -151,7 +149,7 @@ def check_setup(setup: Setup, main: Database, audit: Database) -> None:
         function = coordinator.transactional(timeout=60)(work_async if run.is_async else work)
         stages = outage.stages(coordinator, wait if run.is_async else asyncio.run)
         writers = list_writers(run, both[0])
-        if run.is_async and setup.way in AUTOMATIC:
+        if run.is_async and setup.way == STRICT:
             assert next(stages) == "down"
             check_driver_errors(lambda body: wait(function(body)), writers, audit)
         check_outage(

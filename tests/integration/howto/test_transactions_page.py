@@ -306,12 +306,9 @@ async def test_reference_key_and_generator_examples(names: dict[str, Any], datab
     assert query(database, BALANCES) == [("alice", 99), ("bob", 99)]
 
 
-@pytest.mark.parametrize(("mode", "uncommitted"), [(True, [("bob", 2)]), ("strict", [])])
-async def test_reference_session_examples(
-    names: dict[str, Any], second_database: str, mode: Any, uncommitted: list[tuple[str, int]]
-) -> None:
+async def test_reference_session_examples(names: dict[str, Any], second_database: str) -> None:
     engine = create_async_engine(second_database.replace("://", "+psycopg://", 1))
-    names["ledger"] = PostgreSQL("ledger", engine, auto_enlist=mode)
+    names["ledger"] = PostgreSQL("ledger", engine, auto_enlist="strict")
     names["coordinator"] = Coordinator("memory:", cluster="shop", participants=[names["ledger"]])
     execute_reference(names)
     async with names["coordinator"]:
@@ -320,4 +317,4 @@ async def test_reference_session_examples(
         async with AsyncSession(engine) as session:
             await names["double_entry"](session, 1)
     await engine.dispose()
-    assert query(second_database, ENTRIES) == [("alice", 2), *uncommitted]
+    assert query(second_database, ENTRIES) == [("alice", 2)]

@@ -261,7 +261,7 @@ async def test_batch_shares_session_state_and_callbacks(broker, topic, billing):
 
 @pytest.mark.parametrize(
     ("auto_enlist", "expected"),
-    [(False, ["", "x", "xx", "xxx"]), (True, ["", "x", "xx", "xxx"]), ("strict", [""] * 4)],
+    [(False, ["", "x", "xx", "xxx"]), ("strict", [""] * 4)],
 )
 async def test_batch_flushes_what_a_commit_would(broker, topic, database, auto_enlist, expected):
     await publish(broker.bootstrap_servers, topic, notes(0, 3))

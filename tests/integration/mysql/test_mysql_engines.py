@@ -158,7 +158,7 @@ async def test_auto_enlist_joins_every_user_of_the_engine(mysql_database, driver
             raise error
 
     options = {"pool_size": 1, "max_overflow": 0}
-    async with open_shop(mysql_database, driver, options, auto_enlist=True) as shop:
+    async with open_shop(mysql_database, driver, options, auto_enlist="strict") as shop:
         with pytest.raises(KeyError):
             await shop.run(lambda: debit(KeyError))
         await shop.run(debit)

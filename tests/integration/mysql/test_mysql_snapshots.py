@@ -51,7 +51,9 @@ class Report:
             create = create_engine if self.is_blocking else create_async_engine
             url = create(database.engine_url(source), isolation_level="READ COMMITTED")
             self.engine = getattr(url, "sync_engine", url)
-        self.stock = MySQL("stock", url, pool_size=1, auto_enlist=self.method == "auto")
+        self.stock = MySQL(
+            "stock", url, pool_size=1, auto_enlist="strict" if self.method == "auto" else False
+        )
         self.coordinator = Coordinator("memory:", cluster="shop", participants=[self.stock])
 
     async def run(self, body):

@@ -380,7 +380,8 @@ async def test_transactions_that_use_two_small_pools_in_opposite_orders_all_comm
         for url in (database, second_database)
     ]
     both = [
-        PostgreSQL(name, each, auto_enlist=True) for name, each in zip("ab", engines, strict=True)
+        PostgreSQL(name, each, auto_enlist="strict")
+        for name, each in zip("ab", engines, strict=True)
     ]
     coordinator = Coordinator("memory:", cluster="shop", participants=both)
 
@@ -487,7 +488,7 @@ async def test_called_service_reads_before_its_function_and_closes_before_its_vo
 ):
     secret, service = "s" * 40, FastAPI()
     services = Services("services", ["http://notes"], secret=secret)
-    notes = PostgreSQL("notes", app.given, auto_enlist=True)
+    notes = PostgreSQL("notes", app.given, auto_enlist="strict")
     callee = Coordinator(second_database, cluster="calls", participants=[notes])
     service.add_middleware(TransactionMiddleware, coordinator=callee, secret=secret)
     transport = services.transport(httpx.ASGITransport(service))

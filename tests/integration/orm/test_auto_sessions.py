@@ -1,8 +1,7 @@
-"""`commit()`, `rollback()` and `close()` under both modes of `auto_enlist`."""
+"""`commit()`, `rollback()` and `close()` under `auto_enlist`."""
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from functools import partial
 
 import pytest
@@ -51,9 +50,7 @@ async def test_objects_stay_readable_after_commit_and_close(app):
 
 
 @on("psycopg", "asyncpg")
-@pytest.mark.parametrize("mode", [True, "strict"])
-async def test_retry_repeats_the_insert_and_delete_that_a_session_had_committed(make, mode):
-    app = await make(auto_enlist=mode)
+async def test_retry_repeats_the_insert_and_delete_that_a_session_had_committed(app):
     app.query("INSERT INTO note VALUES (1, '')")
     session, new, events = app.sessions(), Note(id=2, body="new"), []
     old = await app.outside(lambda: session.get(Note, 1))
@@ -75,7 +72,7 @@ async def test_retry_repeats_the_insert_and_delete_that_a_session_had_committed(
 
 
 @on("psycopg")
-@pytest.mark.parametrize("mode", [False, True, "strict"])
+@pytest.mark.parametrize("mode", [False, "strict"])
 async def test_connection_options_apply_to_every_attempt(make, mode):
     app = await make(auto_enlist=mode)
     given = async_sessionmaker(app.given)() if app.is_async else app.sessions()
@@ -96,49 +93,14 @@ async def test_connection_options_apply_to_every_attempt(make, mode):
 
 
 @on("psycopg")
-@pytest.mark.parametrize("mode", [True, "strict"])
-async def test_block_and_options_outlast_a_commit_unless_strict(make, mode):
-    app = await make(auto_enlist=mode)
-
+async def test_block_ends_with_a_commit(app):
     def work():
         with app.sessions.begin() as session:
-            session.connection(execution_options={"tenant": "acme"})
             session.commit()
             session.add(Note(id=1))
-            assert session.connection().get_execution_options()["tenant"] == "acme"
 
-    if mode == "strict":
-        with pytest.raises(InvalidRequestError, match="closed transaction"):
-            await app.run(work)
-    else:
+    with pytest.raises(InvalidRequestError, match="closed transaction"):
         await app.run(work)
-        assert app.stored == [1]
-
-
-@on("psycopg", "aiomysql")
-@pytest.mark.parametrize("closes", [False, True])
-async def test_strict_mode_discards_unflushed_changes(make, closes):
-    app = await make(auto_enlist="strict")
-    session = app.sessions()
-
-    def work():
-        session.add_all([Note(id=1), Note(id=2)])
-        session.commit()
-        first, second = session.scalars(select(Note))
-        first.body = "rejected"
-        session.delete(second)
-        session.add(Note(id=3))
-        if closes:
-            session.close()
-        return 400
-
-    assert await app.run(work) == 400
-    if not closes:
-        with pytest.raises(TransactionError, match="were discarded"):
-            await app.outside(session.commit)
-        await app.outside(session.rollback)
-    await app.outside(session.commit)
-    assert app.query("SELECT id, body FROM note ORDER BY id") == [(1, ""), (2, "")]
 
 
 @on("psycopg_async")
@@ -166,10 +128,8 @@ FIRST_USES = {
 
 
 @on("psycopg")
-@pytest.mark.parametrize("mode", [True, "strict"])
 @pytest.mark.parametrize("first_use", FIRST_USES)
-async def test_retry_commits_in_the_callers_block(make, mode, first_use):
-    app = await make(auto_enlist=mode)
+async def test_retry_commits_in_the_callers_block(app, first_use):
     attempts = []
 
     def add(session):
@@ -236,10 +196,8 @@ async def test_close_aborts_only_after_a_stored_function_that_wrote(app):
 
 
 @on("psycopg")
-@pytest.mark.parametrize("mode", [True, "strict"])
 @pytest.mark.parametrize("closes", [False, True])
-async def test_after_commit_precedes_the_end_of_each_transaction(make, mode, closes):
-    app = await make(auto_enlist=mode)
+async def test_after_commit_precedes_the_end_of_each_transaction(app, closes):
     events = []
     event.listen(app.sessions, "after_commit", lambda _: events.append("commit"))
 
@@ -261,11 +219,8 @@ async def test_after_commit_precedes_the_end_of_each_transaction(make, mode, clo
 
 
 @on("psycopg")
-@pytest.mark.parametrize("mode", [True, "strict"])
 @pytest.mark.parametrize("kind", ["session", "connection"])
-async def test_rollback_covers_committed_writes_unless_strict(make, mode, kind):
-    app = await make(auto_enlist=mode)
-
+async def test_rollback_keeps_committed_writes(app, kind):
     def work(statement):
         with app.sessions() if kind == "session" else app.engine.connect() as target:
             target.execute(statement)
@@ -273,9 +228,8 @@ async def test_rollback_covers_committed_writes_unless_strict(make, mode, kind):
             target.rollback()
 
     await app.run(partial(work, select(Note)))
-    with nullcontext() if mode == "strict" else pytest.raises(TransactionAborted, match="rollback"):
-        await app.run(partial(work, insert(Note).values(id=1)))
-    assert app.stored == ([1] if mode == "strict" else [])
+    await app.run(partial(work, insert(Note).values(id=1)))
+    assert app.stored == [1]
 
 
 @on("psycopg", "asyncpg")
@@ -371,11 +325,8 @@ async def test_reattached_object_cascades_to_a_changed_child(app):
 
 
 @on("psycopg")
-@pytest.mark.parametrize("mode", [True, "strict"])
-async def test_disabled_autobegin_applies_only_if_strict(make, mode):
-    app = await make(auto_enlist=mode)
-    rejected = pytest.raises(InvalidRequestError, match="Autobegin is disabled")
-    with rejected if mode == "strict" else nullcontext():
+async def test_disabled_autobegin_applies(app):
+    with pytest.raises(InvalidRequestError, match="Autobegin is disabled"):
         await app.run(lambda: count(app.sessions(autobegin=False)))
 
 

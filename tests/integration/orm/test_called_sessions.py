@@ -21,7 +21,7 @@ from tests.integration.orm.notes_app import Note, on
 from tests.support.participants.http.services import SECRET, serving, serving_wsgi
 from tests.support.waiting import until
 
-each_way = pytest.mark.parametrize("way", ["strict", "lenient", "enlist", "session"])
+each_way = pytest.mark.parametrize("way", ["strict", "enlist", "session"])
 
 
 class NoteService:
@@ -33,7 +33,7 @@ class NoteService:
         self.log = log
         self.events = []
         self.has_returned = False
-        auto_enlist = {"strict": "strict", "lenient": True}.get(way, False)
+        auto_enlist = "strict" if way == "strict" else False
         self.notes = type(app.notes)("notes", app.given, auto_enlist=auto_enlist)
         self.coordinator = Coordinator(log, cluster="calls", participants=[self.notes])
         self.api = FastAPI()
@@ -143,7 +143,7 @@ async def test_no_vote_fires_after_rollback(service):
 
 
 @on("psycopg", "asyncpg")
-@pytest.mark.parametrize("way", ["strict", "lenient"])
+@pytest.mark.parametrize("way", ["strict"])
 @pytest.mark.parametrize("moment", ["before_commit", "after_begin"])
 async def test_close_during_the_flush_for_the_vote_aborts(service, moment):
     """An inner middleware lets a dependency exit at such a moment."""
@@ -174,18 +174,15 @@ async def test_close_during_the_flush_for_the_vote_aborts(service, moment):
 
 @on("asyncpg")
 @pytest.mark.parametrize(
-    ("way", "scope", "commits", "stored", "errors"),
+    ("way", "scope", "commits", "stored"),
     [
-        ("strict", "request", True, [], 1),
-        ("strict", "request", False, [], 0),
-        ("strict", "function", True, [1], 0),
-        ("lenient", "request", True, [1], 0),
-        ("enlist", "request", True, [1], 0),
+        ("strict", "request", True, []),
+        ("strict", "request", False, []),
+        ("strict", "function", True, [1]),
+        ("enlist", "request", True, [1]),
     ],
 )
-async def test_late_commit_is_logged_if_changes_are_lost(
-    service, scope, commits, stored, errors, caplog
-):
+async def test_changes_that_are_uncommitted_at_the_response_abort(service, scope, commits, stored):
     app = service.app
 
     async def end_session():
@@ -197,25 +194,25 @@ async def test_late_commit_is_logged_if_changes_are_lost(
     async def endpoint():
         await app.outside(service.add_note)
 
-    async with service.coordinator, service.call() as response:
-        assert response.status_code == 200
-    logged = [each.getMessage() for each in caplog.records if each.levelname == "ERROR"]
-    assert ["scope='function'" in message for message in logged] == [True] * errors
-    assert (app.stored, service.events) == (stored, [])
+    with nullcontext() if stored else pytest.raises(TransactionAborted, match="scope='function'"):
+        async with service.coordinator, service.call():
+            pass
+    assert app.stored == stored
+    assert "after_commit" not in service.events
 
 
 @on("asyncpg")
 @pytest.mark.parametrize("way", ["strict"])
-async def test_late_commit_during_the_vote_is_logged(service, caplog):
+async def test_commit_during_the_vote_is_too_late(service):
     @service.api.post("/")
     async def endpoint():
         await service.app.outside(service.add_note)
         current().before_commit(service.session.commit)
 
-    with pytest.raises(TransactionAborted, match="were discarded"):
+    with pytest.raises(TransactionAborted, match="uncommitted changes to Note"):
         async with service.coordinator, service.call():
             pass
-    assert "scope='function'" in caplog.text
+    assert service.app.stored == []
 
 
 @on("asyncpg")

@@ -26,13 +26,8 @@ LOCK = text("SELECT pg_advisory_xact_lock(1)")  # the session's connection can n
 
 
 @pytest.fixture
-def mode():
-    return "strict"
-
-
-@pytest.fixture
-async def app(make, mode):
-    app = await make(auto_enlist=mode, pool_size=4)
+async def app(make):
+    app = await make(pool_size=4)
     app.query("ALTER TABLE note ALTER body SET DEFAULT current_setting('app.tenant', true)")
     return app
 
@@ -133,22 +128,6 @@ async def test_unreadable_tenant_rejects_statements_after_a_call_that_returned(a
     assert app.stored == [2]
 
 
-@pytest.mark.parametrize("mode", [True])
-async def test_tenant_of_a_block_outlasts_a_call_that_continues_after_commit(app):
-    def endpoint(session):
-        store(session)
-        session.add(Note(id=2, body="given"))
-
-    def request():
-        with app.sessions() as session, session.begin():
-            select_tenant(session, "ash")
-            app.call(partial(endpoint, session))
-            app.call(partial(write, session, 3))
-
-    await app.outside(request)
-    assert read_tenants(app) == ["ash", "given", "ash"]
-
-
 async def test_newer_tenant_of_the_callers_connection_is_not_replaced(app):
     def request():
         with app.engine.connect() as connection, Session(connection) as session:
@@ -177,16 +156,14 @@ async def test_connection_with_a_tenant_is_rejected_after_its_session_has_left(a
     assert read_tenants(app) == []
 
 
-@pytest.mark.parametrize("mode", ["strict", True])
 @pytest.mark.parametrize("is_bound", [False, True])
-async def test_listener_selects_the_tenant_after_a_rejected_begin(app, mode, is_bound):
+async def test_listener_selects_the_tenant_after_a_rejected_begin(app, is_bound):
     def endpoint(session):
         only_join(session)
         with pytest.raises(TransactionError, match="another transaction"):
             app.call(session.connection, propagation="requires_new")
         write(session, 1)
-        if mode == "strict":
-            session.commit()
+        session.commit()
 
     def request():
         with app.engine.connect() as own, Session(own if is_bound else app.engine) as session:
@@ -197,7 +174,6 @@ async def test_listener_selects_the_tenant_after_a_rejected_begin(app, mode, is_
     assert read_tenants(app) == ["ash"]
 
 
-@pytest.mark.parametrize("mode", [True])
 async def test_tenant_is_provided_after_a_rejected_begin(app):
     def endpoint(session):
         session.commit()
@@ -206,7 +182,7 @@ async def test_tenant_is_provided_after_a_rejected_begin(app):
             app.call(partial(Session.connection, session), propagation="requires_new")
         with app.sessions.begin() as other:
             select_tenant(other, "birch")
-        write(session, 1)
+        store(session)
 
     await serve(app, lambda session: app.call(partial(endpoint, session)), "ash")
     assert read_tenants(app) == ["ash"]

@@ -92,7 +92,7 @@ class App:
 @pytest.mark.parametrize("kind", ["transactional", "barrier"])
 @pytest.mark.parametrize("fails", [False, True])
 async def test_saga_step_commits_once_with_its_record(database, driver, kind, fails):
-    app = App(database, driver, auto_enlist=True)
+    app = App(database, driver, auto_enlist="strict")
     event.listen(app.engine, "checkout", lambda *_: app.checkouts.append(1))
     options = {"barrier": app.memos} if kind == "barrier" else {"transactional": True}
 
@@ -141,7 +141,7 @@ async def test_saga_step_commits_once_with_its_record(database, driver, kind, fa
 @pytest.mark.parametrize("order", [1, -1], ids=["write_first", "send_first"])
 @pytest.mark.parametrize("options", [{}, {"lock": lambda: "memos"}], ids=["plain", "lock"])
 async def test_outbox_row_commits_with_the_engines_work(database, driver, order, options):
-    app = App(database, driver, auto_enlist=True)
+    app = App(database, driver, auto_enlist="strict")
 
     def work():
         for step in (app.add, app.send)[::order]:
@@ -162,7 +162,7 @@ async def test_outbox_row_commits_with_the_engines_work(database, driver, order,
 
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg_async"])
 async def test_engines_work_joins_a_fenced_block(database, driver):
-    app = App(database, driver, auto_enlist=True)
+    app = App(database, driver, auto_enlist="strict")
 
     def work():
         with app.coordinator.blocking.lock("memos") as lock, app.memos.blocking.fenced(lock):
@@ -182,7 +182,7 @@ async def test_engines_work_joins_a_fenced_block(database, driver):
 @on("psycopg")
 @pytest.mark.parametrize("way", ["session", "enlist", "auto_enlist"])
 async def test_connection_lost_before_the_commit_is_retried(database, driver, way):
-    app = App(database, driver, **({"auto_enlist": True} if way == "auto_enlist" else {}))
+    app = App(database, driver, **({"auto_enlist": "strict"} if way == "auto_enlist" else {}))
     attempts = []
 
     def use(session):
@@ -246,7 +246,7 @@ class Interrupt(BaseException):
     pass
 
 
-@pytest.mark.parametrize("auto_enlist", [False, True])
+@pytest.mark.parametrize("auto_enlist", [False, "strict"])
 async def test_interrupted_begin_discards_the_engines_connection(
     database, auto_enlist, monkeypatch, caplog
 ):

@@ -23,7 +23,6 @@ from tests.integration.orm.notes_app import Note, count, on
 from tests.support.deadlines import expire
 from tests.support.waiting import until, until_blocking
 
-both_modes = pytest.mark.parametrize("mode", [True, "strict"])
 each_kind = on("psycopg", "psycopg_async", "pymysql", "asyncmy")
 POSTGRES_DRIVERS = ["psycopg", "psycopg2", "psycopg_async", "asyncpg"]
 on_postgres = on("psycopg", "psycopg_async", among=POSTGRES_DRIVERS)
@@ -86,10 +85,7 @@ async def serve(app, endpoint, dependency=count, **options):
 
 
 @on("psycopg", "psycopg_async", "asyncpg", among=POSTGRES_DRIVERS)
-@both_modes
-async def test_other_work_uses_the_connection_of_a_joined_session(make, mode):
-    app = await make(auto_enlist=mode)
-
+async def test_other_work_uses_the_connection_of_a_joined_session(app):
     def endpoint(write, key, session, *, fails=False):
         session.add(Note(id=key))
         write(app, key + 1)
@@ -105,10 +101,7 @@ async def test_other_work_uses_the_connection_of_a_joined_session(make, mode):
 
 
 @on_postgres
-@both_modes
-async def test_helper_uses_the_connection_to_which_a_joined_session_is_bound(make, mode):
-    app = await make(auto_enlist=mode)
-
+async def test_helper_uses_the_connection_to_which_a_joined_session_is_bound(app):
     def endpoint(session):
         session.add(Note(id=1))
         app.add(2)
@@ -181,9 +174,7 @@ async def test_helper_runs_checkout_listeners_unless_they_are_for_metrics(make, 
 
 
 @on_postgres
-@both_modes
-async def test_local_settings_of_a_held_connection_wait_for_its_session(make, mode):
-    app = await make(auto_enlist=mode)
+async def test_local_settings_of_a_held_connection_wait_for_its_session(app):
     paths = []
 
     def endpoint(session):
@@ -286,7 +277,7 @@ async def test_session_can_use_a_connection_that_an_earlier_call_opened(make):
 
 @on_postgres
 async def test_held_connection_is_returned_when_the_shared_one_is_lost(make):
-    app = await make(auto_enlist=True, pool_size=2)
+    app = await make(auto_enlist="strict", pool_size=2)
 
     def endpoint(session):
         app.add(1)
@@ -330,9 +321,8 @@ async def test_held_connection_that_has_written_is_not_shared(make):
 
 
 @each_kind
-@both_modes
-async def test_pool_timeout_names_the_session_that_has_not_joined(make, mode):
-    app = await make(auto_enlist=mode, pool_timeout=0.01)  # timing: no connection is returned
+async def test_pool_timeout_names_the_session_that_has_not_joined(make):
+    app = await make(pool_timeout=0.01)  # timing: no connection is returned
     with pytest.raises(exc.TimeoutError, match=f"QueuePool limit.*{FIX}"):
         await serve(app, lambda _: write_with_helper(app, 1))
     with pytest.raises(TransactionAborted, match=FIX) as raised:

@@ -22,7 +22,7 @@ from tests.integration.orm.notes_app import Note, count, on, run_concurrently
 from tests.support.waiting import until, until_blocking
 
 pytestmark = on("psycopg", "asyncpg")
-each_mode = pytest.mark.parametrize("mode", ["strict", True, False])
+each_mode = pytest.mark.parametrize("mode", ["strict", False])
 
 
 class Declined(Exception):
@@ -139,7 +139,7 @@ async def test_retry_that_only_commits_the_changes_from_before_the_call_aborts(m
 
 @pytest.mark.parametrize("use", ["flush", "change"])
 async def test_retry_that_only_uses_a_discarded_object_aborts(make, use):
-    app = await make(auto_enlist=True)
+    app = await make(auto_enlist="strict")
     failures = [TransactionAborted("try again", retryable=True)]
     note = Note(id=1)
 
@@ -303,10 +303,8 @@ async def test_callback_that_changes_a_flushed_session_aborts(make, mode, commit
     assert app.stored == []
 
 
-@pytest.mark.parametrize("mode", ["strict", True])
 @pytest.mark.parametrize("has_block", [False, True])
-async def test_task_that_changes_its_session_during_the_commit_fails(make, mode, has_block):
-    app = await make(auto_enlist=mode)
+async def test_task_that_changes_its_session_during_the_commit_fails(app, has_block):
     errors = []
 
     def store():
@@ -338,7 +336,7 @@ async def test_task_that_changes_its_session_during_the_commit_fails(make, mode,
 
 
 async def test_listener_that_changes_another_flushed_session_aborts(make):
-    app = await make(auto_enlist=True)
+    app = await make(auto_enlist="strict")
 
     def endpoint():
         first, second = app.sessions(), app.sessions()
@@ -362,7 +360,7 @@ async def test_listener_that_changes_another_flushed_session_aborts(make):
     ids=["query", "nested", "flush", "connection"],
 )
 async def test_callback_that_uses_a_flushed_session_names_the_cause(make, use):
-    app = await make(auto_enlist=True)
+    app = await make(auto_enlist="strict")
 
     def callback(session):
         session.add(Note(id=2))

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import pytest
 from sqlalchemy.util import await_only
 
 from tests.integration.orm.notes_app import on, run_concurrently
 
 
 @on("pymysql", "aiomysql", among=["pymysql", "aiomysql", "asyncmy"])
-@pytest.mark.parametrize("mode", ["strict", True])
-async def test_session_and_connection_write_concurrently(make, mode):
-    app = await make(auto_enlist=mode)
-
+async def test_session_and_connection_write_concurrently(app):
     def write_with_sessions():
         for key in range(20):
             app.add(key)

@@ -13,7 +13,7 @@ from tests.integration.orm.notes_app import Note, on
 
 @on("psycopg", "asyncpg", "pymysql")
 @pytest.mark.parametrize(
-    ("auto_enlist", "has_rows"), [(False, False), (True, True), ("strict", True), ("strict", False)]
+    ("auto_enlist", "has_rows"), [(False, False), ("strict", True), ("strict", False)]
 )
 @pytest.mark.parametrize("mode", ["create_savepoint", "conditional_savepoint"])
 async def test_rollback_fixture_error_names_rolled_back(make, auto_enlist, has_rows, mode):

@@ -25,7 +25,7 @@ from tests.support.participants.kafka.outbox import create_outbox_table
 
 POSTGRES = ["psycopg", "psycopg2", "psycopg_async", "asyncpg"]
 WITH_CONNECTION = ["psycopg", "psycopg_async", "pymysql", "aiomysql", "asyncmy"]
-AUTO_ENLIST = {"session": False, "enlist": False, "strict": "strict", "lenient": True}
+AUTO_ENLIST = {"session": False, "enlist": False, "strict": "strict"}
 each_way_to_join = pytest.mark.parametrize("way", long_except(AUTO_ENLIST, "session", "strict"))
 
 

@@ -61,15 +61,6 @@ async def test_abort_names_the_setting(app):
         await app.run(partial(save, app, 1, 1))
 
 
-@on("psycopg")
-async def test_setting_has_no_effect_unless_strict(make):
-    app = await make(auto_enlist=True)
-    app.query("INSERT INTO note VALUES (1, '')")
-    with pytest.raises(TransactionAborted) as raised:
-        await app.run(partial(save, app, 1, **SETTING))
-    assert "create_savepoint" not in str(raised.value)
-
-
 @on("psycopg", among=["psycopg", "asyncpg", "psycopg2"])
 async def test_serialization_failure_stays_a_retryable_abort(app):
     def work():

@@ -29,10 +29,7 @@ def commit_and_raise(app, error):
 
 
 @on("psycopg", "asyncpg", "pymysql")
-@pytest.mark.parametrize("mode", ["strict", True])
-async def test_warning_is_logged_once_per_function(make, list_warnings, mode):
-    app = await make(auto_enlist=mode)
-
+async def test_warning_is_logged_once_per_function(app, list_warnings):
     async def call_in_block():
         async with app.coordinator.transaction():
             await greenlet_spawn(commit_and_raise, app, PermissionError())

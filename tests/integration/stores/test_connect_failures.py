@@ -160,7 +160,9 @@ def use_database(network, cls, url, driver, style, **engine_changes):
         make_url(url.replace("://", f"+{driver}://")).set(**engine_changes), poolclass=NullPool
     )
     participant = cls(
-        "far", engine if style in ("engine", "auto") else url, auto_enlist=style == "auto"
+        "far",
+        engine if style in ("engine", "auto") else url,
+        auto_enlist="strict" if style == "auto" else False,
     )
 
     async def use():

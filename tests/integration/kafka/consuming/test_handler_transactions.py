@@ -95,7 +95,7 @@ async def test_sagas_start_only_for_committed_records(orders):
     assert shipped == {0, 2}
 
 
-@pytest.mark.parametrize("auto_enlist", [long(False), long(True), "strict"])
+@pytest.mark.parametrize("auto_enlist", [long(False), "strict"])
 @pytest.mark.parametrize("driver", long_except(DRIVERS, "asyncpg", "psycopg2"))
 async def test_sqlalchemy_needs_one_connection(broker, stock_database, caplog, driver, auto_enlist):
     """Record 2 raises, record 3 swallows an error, and record 5 does not use the database."""

@@ -134,7 +134,7 @@ async def test_blocking_session_of_an_asyncpg_engine_runs_on_psycopg(database):
 
 async def test_exhausted_engine_pool_aborts_retryably(database, caplog):
     engine = asyncpg_engine(database, pool_size=1, max_overflow=0, pool_timeout=0.05)
-    async with opened(engine, auto_enlist=True) as (coordinator, accounts), engine.connect():
+    async with opened(engine, auto_enlist="strict") as (coordinator, accounts), engine.connect():
         with pytest.raises(TransactionAborted, match="engine's pool") as raised:
             async with coordinator.transaction():
                 await accounts.session()

@@ -52,7 +52,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from syncpoint import Coordinator, TransactionAborted
 from syncpoint.postgres import PostgreSQL
 
-accounts = PostgreSQL("accounts", create_async_engine(sys.argv[1]), auto_enlist=True)
+accounts = PostgreSQL("accounts", create_async_engine(sys.argv[1]), auto_enlist="strict")
 coordinator = Coordinator("memory:", cluster="bank", participants=[accounts])
 
 @coordinator.transactional(attempts=1)

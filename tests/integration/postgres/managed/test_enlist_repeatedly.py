@@ -269,7 +269,7 @@ from syncpoint import Coordinator
 from syncpoint.postgres import PostgreSQL
 
 engine = create_engine(sys.argv[1])
-accounts = PostgreSQL("accounts", engine, auto_enlist=True)
+accounts = PostgreSQL("accounts", engine, auto_enlist="strict")
 coordinator = Coordinator("memory:", cluster="bank", participants=[accounts])
 
 @coordinator.transactional

@@ -203,7 +203,7 @@ def test_unsupported_engines_are_rejected(database: str) -> None:
         with pytest.raises(ConfigurationError, match=problem):
             PostgreSQL("accounts", engine)
     with pytest.raises(ConfigurationError, match="auto_enlist needs an engine"):
-        PostgreSQL("accounts", url, auto_enlist=True)
+        PostgreSQL("accounts", url, auto_enlist="strict")
 
 
 def _engine_with_driver(driver: str) -> Engine:

@@ -187,7 +187,7 @@ async def test_unenlisted_statement_is_reported(library):
         assert await library.read() == STORED
 
 
-@pytest.mark.parametrize("auto_enlist", [False, True])
+@pytest.mark.parametrize("auto_enlist", [False, "strict"])
 async def test_change_of_concurrent_request_is_not_attributed(library, auto_enlist):
     async with library.open(auto_enlist=auto_enlist), library.request() as other:
         outside = copy_context()
@@ -198,7 +198,7 @@ async def test_change_of_concurrent_request_is_not_attributed(library, auto_enli
 
 @pytest.mark.parametrize("aborts", [0, 2])
 async def test_change_of_loaded_object_joins_once(library, aborts):
-    async with library.open("allow", auto_enlist=True):
+    async with library.open("allow", auto_enlist="strict"):
         for name, (change, effect) in CHANGES.items():
             async with library.request() as request:
                 await library.call(request, change, aborts)
@@ -207,7 +207,7 @@ async def test_change_of_loaded_object_joins_once(library, aborts):
 
 
 async def test_change_of_loaded_object_is_discarded_by_abort(library):
-    async with library.open(auto_enlist=True):
+    async with library.open(auto_enlist="strict"):
         for name, (change, _) in CHANGES.items():
             async with library.request() as request:
                 with pytest.raises(TransactionAborted, match="try again"):
@@ -217,7 +217,7 @@ async def test_change_of_loaded_object_is_discarded_by_abort(library):
 
 
 async def test_retry_by_the_caller_changes_loaded_object_once(library):
-    async with library.open(auto_enlist=True), library.request() as request:
+    async with library.open(auto_enlist="strict"), library.request() as request:
         for _ in range(2):
             with pytest.raises(TransactionAborted, match="try again"):
                 await library.call(request, CHANGES["set"][0], aborts=1, attempts=1)
@@ -226,7 +226,7 @@ async def test_retry_by_the_caller_changes_loaded_object_once(library):
 
 
 async def test_retry_does_not_commit_without_earlier_change(library):
-    async with library.open(auto_enlist=True), library.request() as request:
+    async with library.open(auto_enlist="strict"), library.request() as request:
         spend(request.member)
         with pytest.raises(ConfigurationError, match="had unflushed changes"):
             await library.call(request, CHANGES["pop"][0], aborts=1)
@@ -235,7 +235,7 @@ async def test_retry_does_not_commit_without_earlier_change(library):
 
 async def test_queries_that_examine_a_connection_fire_no_events(library):
     seen = []
-    async with library.open(auto_enlist=True), library.request() as request:
+    async with library.open(auto_enlist="strict"), library.request() as request:
         engine = getattr(library.engine, "sync_engine", library.engine)
         event.listen(engine, "before_cursor_execute", lambda *args: seen.append(args[2].split()[0]))
         await library.call(request, CHANGES["set"][0])
