@@ -120,6 +120,7 @@ _NEW_FEATURES: dict[str, tuple[Feature, ...]] = {
     "0.7.0": (),
     "0.8.0": (Feature.OUTBOX_CONSUMERS,),
     "0.9.0": (Feature.DIRECT_ROUNDS,),
+    "0.10.0": (),
 }
 """The features that each release added, oldest release first."""
 

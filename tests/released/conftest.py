@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -113,6 +114,23 @@ def install_version(request: pytest.FixtureRequest) -> Callable[[str], Path]:
 def release(request: pytest.FixtureRequest, install_version: Callable[[str], Path]) -> Path:
     """An installed release. Parametrize it indirectly with its number, such as "0.1.0"."""
     return install_version(request.param)
+
+
+@pytest.fixture
+def versions(request: pytest.FixtureRequest, install_version: Callable[[str], Path]) -> list[Path]:
+    """Two installed versions. Parametrize it indirectly with names such as "0.9.0 present"."""
+    return [install_version(name) for name in request.param.split()]
+
+
+@pytest.fixture
+def tested_version(request: pytest.FixtureRequest) -> Callable[[Path], Path]:
+    """A function that returns the version that must finish a release's recorded data.
+
+    That is the current source, or with SYNCPOINT_TEST_ON_RELEASE=1 the release itself.
+    """
+    if os.environ.get("SYNCPOINT_TEST_ON_RELEASE"):
+        return install_release
+    return lambda recorded: request.getfixturevalue("present")
 
 
 @pytest.fixture

@@ -14,41 +14,13 @@ VARIANTS = ("plain", "encoded")
 """The names of the hotel's data directories, without and with a payload codec."""
 LEAVE, FINISH = RELEASE_0_3_0 / "leave.py", RELEASE_0_3_0 / "finish.py"
 DUMP = "rooms.json"
-FINISH_WITHOUT_JWT_CONFLICTS = """
-import runpy, sys
-import hotel
-
-pay = hotel.pay
-
-async def expect_repeat(key, guest, **payment):
-    result = await pay(key, guest, **payment)
-    if payment["jwt"] != hotel.PAYMENT["jwt"]:
-        hotel.assert_exact(guest, result)
-        print("jwt not compared:", key)
-        await pay(key, guest, **payment | {"password": "another"})
-    return result
-
-hotel.pay = expect_repeat
-runpy.run_path(sys.argv[1], run_name="__main__")
-"""
-"""Runs `FINISH`, which expects a conflict for another `jwt`, on keys that the present code stored.
-
-0.3.0 can only compare a `jwt` with its clear text, which is no longer stored. This program reports
-each call that passes for that reason, and repeats it with another password to get the conflict.
-"""
 
 
-def run_hotel(
-    version: Path, program: Path, folder: Path, rooms: MySQLDatabase, runner: str = ""
-) -> str:
-    """Run `LEAVE` or `FINISH` in a directory that is named after its variant.
-
-    `runner` is the source of a program that gets the path of `program`, and runs it.
-    """
+def run_hotel(version: Path, program: Path, folder: Path, rooms: MySQLDatabase) -> str:
+    """Run `LEAVE` or `FINISH` in a directory that is named after its variant."""
     folder.mkdir(exist_ok=True)
     variables = {"ROOMS_URL": rooms.url, "HOTEL_ENCODED": "yes" * (folder.name == "encoded")}
-    options = ("-c", runner) if runner else ()
-    return run(version, *options, program, cwd=folder, variables=variables, programs=program.parent)
+    return run(version, program, cwd=folder, variables=variables, programs=program.parent)
 
 
 def dump_rooms(rooms: MySQLDatabase, folder: Path) -> None:

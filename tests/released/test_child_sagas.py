@@ -1,4 +1,4 @@
-"""Earlier releases and the present code finish each other's parent and child sagas."""
+"""The present code finishes the parent and child sagas of earlier releases."""
 
 from __future__ import annotations
 
@@ -34,21 +34,12 @@ async def main(action):
         child = await started.get()
         if action == "crash":
             os._exit(0)
-        if action == "finish":
-            await sagas.send(child.id, "go", "shipped")
-        else:
-            await parent.cancel("withdrawn")
+        await parent.cancel("withdrawn")
         await asyncio.gather(parent.result(), return_exceptions=True)
         print(await parent.status(), await child.status())
 
 asyncio.run(main(sys.argv[1]))
 """
-
-
-@pytest.mark.long
-def test_0_2_0_finishes_linked_parent_and_child(v0_2_0, present, tmp_path):
-    run(present, "-c", PROGRAM, "crash", cwd=tmp_path)
-    assert run(v0_2_0, "-c", PROGRAM, "finish", cwd=tmp_path) == "COMPLETED COMPLETED\n"
 
 
 @pytest.mark.long
@@ -102,57 +93,3 @@ asyncio.run(main())
 def test_parent_that_0_3_0_started_replays_with_its_rounding(v0_3_0, present, tmp_path):
     run(v0_3_0, "-c", ROUNDING, "crash", "ROUND_HALF_UP", cwd=tmp_path)
     assert run(present, "-c", ROUNDING, "finish", "ROUND_HALF_UP", cwd=tmp_path) == "0.12 None\n"
-
-
-@pytest.mark.long
-def test_0_3_0_ignores_the_recorded_cause_of_a_child(v0_3_0, present, tmp_path):
-    run(present, "-c", ROUNDING, "crash", "ROUND_HALF_EVEN", cwd=tmp_path)
-    assert run(v0_3_0, "-c", ROUNDING, "finish", "ROUND_HALF_EVEN", cwd=tmp_path) == "0.12 None\n"
-
-
-@pytest.mark.long
-def test_0_3_0_leaves_a_parent_with_a_recorded_decimal_context(v0_3_0, present, tmp_path):
-    run(present, "-c", ROUNDING, "crash", "ROUND_HALF_UP", cwd=tmp_path)
-    refusal = run(v0_3_0, "-c", ROUNDING, "finish", "ROUND_HALF_UP", cwd=tmp_path)
-    assert "cannot continue in this process" in refusal
-    result = run(present, "-c", ROUNDING, "finish", "ROUND_HALF_EVEN", cwd=tmp_path)
-    assert result == "0.13 ValueError: no carrier\n"
-
-
-CALLING = """
-import asyncio, logging, os, sys
-from syncpoint import Coordinator, Sagas
-from syncpoint.testing import QUICK
-
-coordinator = Coordinator("sqlite:///log.db", cluster="shop", settings=QUICK)
-sagas = Sagas(coordinator, service="shop")
-
-@sagas.step(harmless=True)
-async def pack() -> str:
-    if sys.argv[1] == "crash":
-        os._exit(0)
-    return "parcel"
-
-@sagas.saga
-async def shipping() -> str:
-    return await pack()
-
-@sagas.saga
-async def order() -> str:
-    return await shipping()
-
-async def main():
-    async with coordinator:
-        try:
-            print(await order.with_id("order")())
-        except Exception as error:
-            print(error)
-
-asyncio.run(main())
-"""
-
-
-def test_0_3_0_leaves_a_parent_that_called_a_child(v0_3_0, present, tmp_path):
-    run(present, "-c", CALLING, "crash", cwd=tmp_path)
-    assert "has no step child:shipping" in run(v0_3_0, "-c", CALLING, "finish", cwd=tmp_path)
-    assert run(present, "-c", CALLING, "finish", cwd=tmp_path) == "parcel\n"

@@ -1,4 +1,4 @@
-"""A group of release 0.7.0 moves to mode `outbox`, and back. One of 0.8.0 gets a newer member."""
+"""Consumer groups of earlier releases continue, and one of 0.9.0 gets a newer member."""
 
 from __future__ import annotations
 
@@ -7,17 +7,12 @@ import signal
 import pytest
 
 from tests.integration.kafka.consuming.consumer_commands import add_dead_letters
-from tests.integration.kafka.consuming.position_steps import until_logged
-from tests.integration.kafka.consuming.retry_steps import request, until_obstacle, until_states
+from tests.integration.kafka.consuming.retry_steps import request, until_states
 from tests.released.processes import Process
 from tests.support.participants.kafka.consuming import (
     INSERT_HANDLED,
     ConsumedTopic,
     ConsumingService,
-)
-from tests.support.participants.kafka.group_offsets import (
-    set_offset,
-    stop_uncleanly,
 )
 from tests.support.waiting import until
 
@@ -29,7 +24,7 @@ from syncpoint import Coordinator
 from syncpoint.kafka import Consumer, Kafka
 from syncpoint.postgres import PostgreSQL
 
-log, url, servers, topic, group, mode, reset = sys.argv[1:]
+log, url, servers, topic, group, mode = sys.argv[1:]
 database = PostgreSQL("shop", url)
 events = Kafka("former", servers, mode=mode, outbox=database if mode == "outbox" else None)
 shop = Coordinator(log, cluster="shop", participants=[database, events])
@@ -39,7 +34,7 @@ async def handle(record):
 
 async def main():
     async with shop:
-        await Consumer(shop, events, topic, group, reset=reset or None).run(handle)
+        await Consumer(shop, events, topic, group).run(handle)
 
 asyncio.run(main())
 """
@@ -50,61 +45,24 @@ def orders(broker, database):
     return ConsumedTopic(broker, database)
 
 
-@pytest.fixture
-def start_release(v0_7_0, orders, tmp_path):
-    def start(mode="last_resource", reset=""):
-        arguments = orders.log, orders.url, orders.servers, orders.topic, orders.group, mode, reset
-        return Process(v0_7_0, "-c", MEMBER, *arguments, cwd=tmp_path, variables={})
-
-    return start
-
-
-async def expect_exit(member, error):
-    with member:
-        await until(lambda: not member.is_running())
-        assert error in member.stderr()
-
-
 @pytest.mark.parametrize("mode", ["prepared", "last_resource"])
-async def test_group_moves_to_outbox_and_back(orders, start_release, records, mode):
+async def test_group_of_0_7_0_moves_to_outbox(v0_7_0, orders, mode, tmp_path):
+    arguments = orders.log, orders.url, orders.servers, orders.topic, orders.group, mode
     await orders.produce(range(2))
-    with start_release(mode) as old:
+    with Process(v0_7_0, "-c", MEMBER, *arguments, cwd=tmp_path, variables={}) as old:
         await orders.expect(range(2))
-        async with ConsumingService(orders) as service, service.running():
-            await until_logged(records, "waits until they have left")
-            old._process.send_signal(signal.SIGINT)
-            await until(lambda: not old.is_running())
-            await orders.produce([2, 3])
-            await orders.expect(range(4))
-            await expect_exit(start_release(mode), "InconsistentGroupProtocolError")
-    await orders.produce([4])
-    with start_release(mode):
-        await orders.expect(range(5))
-
-
-async def test_release_refuses_stale_copy_until_offset_is_set(orders, start_release):
-    async with ConsumingService(orders) as service:
-        await stop_uncleanly(service, 3)
-    await expect_exit(start_release(), "PositionLost")
-    await set_offset(orders, orders.read_positions()[0])
-    await orders.produce([3])
-    with start_release():
+        old._process.send_signal(signal.SIGINT)
+        await until(lambda: not old.is_running())
+    async with ConsumingService(orders) as service, service.running():
+        await orders.produce([2, 3])
         await orders.expect(range(4))
 
 
-async def test_release_with_reset_repeats_from_stale_copy(orders, start_release):
-    async with ConsumingService(orders) as service:
-        await stop_uncleanly(service, 2, reset="latest")
-    await orders.produce([2])
-    with start_release(reset="latest"):
-        await orders.expect([0, 1, 0, 1, 2])
-
-
-async def test_partitions_move_between_releases(v0_8_0, broker, database, tmp_path):
+async def test_partitions_move_between_releases(v0_9_0, broker, database, tmp_path):
     orders = ConsumedTopic(broker, database, 8)
-    arguments = orders.log, orders.url, orders.servers, orders.topic, orders.group, "outbox", ""
+    arguments = orders.log, orders.url, orders.servers, orders.topic, orders.group, "outbox"
     await orders.produce(range(16))
-    with Process(v0_8_0, "-c", MEMBER, *arguments, cwd=tmp_path, variables={}):
+    with Process(v0_9_0, "-c", MEMBER, *arguments, cwd=tmp_path, variables={}):
         await orders.expect(range(16))
         async with ConsumingService(orders, name="former") as service, service.running() as new:
             await until(lambda: len(new._assignments) == 4)
@@ -114,9 +72,9 @@ async def test_partitions_move_between_releases(v0_8_0, broker, database, tmp_pa
         await orders.expect(range(400))
 
 
-async def test_retry_request_waits_for_a_newer_member(v0_8_0, broker, database, tmp_path):
+async def test_dead_letters_in_tables_of_0_8_0_are_retried(v0_8_0, broker, database, tmp_path):
     orders = ConsumedTopic(broker, database, 2, create_tables=False)
-    arguments = orders.log, orders.url, orders.servers, orders.topic, orders.group, "outbox", ""
+    arguments = orders.log, orders.url, orders.servers, orders.topic, orders.group, "outbox"
     create = "from syncpoint.schema import schema_statements\n" + MEMBER.replace(
         "asyncio.run(main())", "print(';'.join(schema_statements(shop)))"
     )
@@ -126,12 +84,7 @@ async def test_retry_request_waits_for_a_newer_member(v0_8_0, broker, database, 
     orders.query("UPDATE syncpoint_dead_letter SET partition = id - 1")
     assert not await ConsumingService(orders, name="former").events.outbox.create()
     async with ConsumingService(orders, name="former") as service:
-        with Process(v0_8_0, "-c", MEMBER, *arguments, cwd=tmp_path, variables={}) as old:
-            await request(service)
-            await until_obstacle(service, f"the members that consume {orders.topic} run a release")
-            async with service.running():
-                await until_obstacle(service, f"the member that consumes {orders.topic}/")
-                await until(orders.read_handled)
-                old._process.send_signal(signal.SIGINT)
-                await until_states(service, {1: "handled", 2: "handled"})
+        await request(service)
+        async with service.running():
+            await until_states(service, {1: "handled", 2: "handled"})
     assert sorted(orders.read_handled()) == [1, 2]

@@ -1,4 +1,4 @@
-"""A saga function that kills real processes is parked, in a journal that releases share."""
+"""A saga function that kills real processes is parked, unless a later replay succeeds."""
 
 from __future__ import annotations
 
@@ -35,10 +35,10 @@ asyncio.run(main())
 """
 
 
-def test_0_3_0_finishes_saga_with_noted_takeover(v0_3_0, present, tmp_path):
+def test_saga_of_0_3_0_is_finished_after_a_crash(v0_3_0, present, tmp_path):
     assert not run(v0_3_0, "-c", PROGRAM, "start", cwd=tmp_path)
     assert not run(present, "-c", PROGRAM, "crash", cwd=tmp_path)
-    assert run(v0_3_0, "-c", PROGRAM, "finish", cwd=tmp_path) == "published\n"
+    assert run(present, "-c", PROGRAM, "finish", cwd=tmp_path) == "published\n"
 
 
 @pytest.mark.long

@@ -5,11 +5,12 @@ from __future__ import annotations
 import pytest
 
 from tests.released.scenario_0_2_0 import check_takeover
+from tests.released.versions import COMMITS, RELEASE_0_1_0
 from tests.support.marks import long
 
 BACKENDS = ("sqlite", "postgresql", "paxos", "zookeeper", "consul", "etcd")
 SAMPLE = (("0.2.0", "sqlite"), ("0.3.0", "postgresql"))
-RELEASES = ("0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0")
+RELEASES = [release.name for release in COMMITS if release != RELEASE_0_1_0]
 CASES = [(release, backend) for release in RELEASES for backend in BACKENDS]
 
 

@@ -1,4 +1,4 @@
-"""The present code finishes the hotel's work that 0.3.0 left, and 0.3.0 that of the present."""
+"""The present code finishes the hotel's work that 0.3.0 left, and 0.9.0 that of the present."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import pytest
 
 from tests.released.scenario_0_3_0 import (
     FINISH,
-    FINISH_WITHOUT_JWT_CONFLICTS,
     LEAVE,
     VARIANTS,
     restore_rooms,
@@ -38,9 +37,7 @@ def test_data_of_0_3_0_is_not_finished_without_its_markers(present, mysql_databa
 
 @pytest.mark.long
 @pytest.mark.parametrize("variant", VARIANTS)
-def test_0_3_0_finishes_hotel_of_present_code(variant, v0_3_0, present, mysql_database, tmp_path):
+def test_0_9_0_finishes_hotel_of_present_code(variant, v0_9_0, present, mysql_database, tmp_path):
     run_hotel(present, LEAVE, tmp_path / variant, mysql_database)
-    runner = FINISH_WITHOUT_JWT_CONFLICTS
-    output = run_hotel(v0_3_0, FINISH, tmp_path / variant, mysql_database, runner)
-    assert output == "jwt not compared: paid\njwt not compared: pay decided\ndone\n"
+    assert run_hotel(v0_9_0, FINISH, tmp_path / variant, mysql_database) == "done\n"
     assert mysql_database.prepared() == []

@@ -1,4 +1,4 @@
-"""A cancellation that a release lost stays lost, and releases leave a raised one alone."""
+"""A cancellation that a release lost stays lost."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.released.versions import run
 from tests.support.marks import long
 
 PROGRAM = """
-import asyncio, logging, os, sys
+import asyncio, os, sys
 from coordinator import Coordinator, Settings
 from saga import Sagas
 
@@ -16,7 +16,6 @@ action = sys.argv[1]
 settings = Settings(sweep_interval=0.05)
 coordinator = Coordinator("sqlite:///log.db", cluster="shop", settings=settings)
 sagas = Sagas(coordinator)
-left = asyncio.Event()
 
 @sagas.step(harmless=True, retriable=True)
 async def look_up(round: int) -> None: ...
@@ -42,19 +41,9 @@ async def order() -> list[str]:
         await note("pause")
     return outcomes
 
-class Refusals(logging.Handler):
-    def emit(self, record):
-        if "newer version" in record.getMessage():
-            left.set()
-
 async def main():
-    logging.getLogger().addHandler(Refusals())
-    logging.getLogger("syncpoint").addHandler(Refusals())
     async with coordinator:
-        if action == "watch":
-            await left.wait()
-        else:
-            print(*await order.with_id("s")())
+        print(*await order.with_id("s")())
 
 asyncio.run(main())
 """
@@ -71,11 +60,3 @@ def shop(tmp_path):
 def test_saga_of_release_replays_its_lost_cancellation_and_raises_the_next(shop, release, present):
     shop(release, "start")
     assert shop(present, "finish") == "lost raised\n"
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("release", ["0.1.0", "0.2.0", "0.3.0"], indirect=True)
-def test_raised_cancellation_is_left_alone_by_release(shop, release, present):
-    shop(present, "start")
-    assert shop(release, "watch") == ""
-    assert shop(present, "finish") == "raised raised\n"

@@ -1,4 +1,4 @@
-"""Names survive `kill -9` on every log, and release 0.2.0 shares that log in both directions."""
+"""Names survive `kill -9` on every log, beside a transaction of 0.2.0, which has none."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_names_after_kill_and_with_0_2_0(
     assert "transfer (bank), key undecided" in command("list")
     assert "order=17" in command("show", rows[2]["transaction"])
 
-    run(v0_2_0, "-m", "syncpoint", "recover", "--wait", "30", cwd=tmp_path)
+    run(present, "-m", "syncpoint", "recover", "--wait", "30", cwd=tmp_path)
     assert gids(database) == gids(second_database) == []
     for url in (database, second_database):
         assert query(url, "SELECT count(*) FROM booking") == [(2,)]

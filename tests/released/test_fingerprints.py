@@ -1,4 +1,4 @@
-"""Idempotency keys of calls with mapped objects, in a log that two releases share."""
+"""The present code compares calls with the idempotency keys that a release stored."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from tests.released.versions import run
+from tests.released.versions import COMMITS, run
 from tests.support.marks import long_except
 
 PROGRAM = """
@@ -43,24 +43,22 @@ with coordinator.blocking:
 
 
 @pytest.mark.long
-def test_fingerprints_with_unsaved_objects_match_in_both_directions(v0_3_0, present, tmp_path):
+def test_fingerprints_with_unsaved_objects_match(v0_3_0, present, tmp_path):
     def call(version, *calls):
         return run(version, "-c", PROGRAM, *calls, cwd=tmp_path).split()
 
     assert call(v0_3_0, "old 5 ann") == ["5"]
     assert call(present, "old 5 ann", "old 5 bob", "new 7 ann") == ["5", "conflict", "7"]
-    assert call(v0_3_0, "new 7 ann", "new 7 bob", "new 8 ann") == ["7", "conflict", "7"]
     assert call(present, "old 6 ann", "new 8 ann") == ["5", "conflict"]
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("release", ["0.3.0", "0.4.0"], indirect=True)
-def test_fingerprints_with_the_current_time_match_in_both_directions(release, present, tmp_path):
-    for key, writer, reader in ("old", release, present), ("new", present, release):
-        now = str(int(time.time()))
-        calls = f"{key} {now} ann", f"{key} {now} bob"
-        for version in writer, reader:
-            assert run(version, "-c", PROGRAM, *calls, cwd=tmp_path).split() == [now, "conflict"]
+def test_fingerprints_with_the_current_time_match(release, present, tmp_path):
+    now = str(int(time.time()))
+    calls = f"old {now} ann", f"old {now} bob"
+    for version in release, present:
+        assert run(version, "-c", PROGRAM, *calls, cwd=tmp_path).split() == [now, "conflict"]
 
 
 SECRET_PROGRAM = """
@@ -92,7 +90,7 @@ with coordinator.blocking:
 """
 
 
-def test_fingerprints_with_secrets_match_in_both_directions(v0_3_0, present, tmp_path):
+def test_fingerprints_with_secrets_match(v0_3_0, present, tmp_path):
     def call(version, *groups):
         calls = [group.format(name) for group in groups for name in ("ssn", "jwt", "long", "url")]
         return run(version, "-c", SECRET_PROGRAM, *calls, cwd=tmp_path).split()
@@ -101,17 +99,6 @@ def test_fingerprints_with_secrets_match_in_both_directions(v0_3_0, present, tmp
     changed = [text for call in (old, new) for text in (f"{call}2", call.replace(" {0}", "0 {0}"))]
     assert call(v0_3_0, old) == ["5"] * 4
     assert call(present, old, new, new, *changed) == ["5"] * 4 + ["7"] * 8 + ["conflict"] * 16
-    assert call(v0_3_0, new) == ["7"] * 4
-
-
-@pytest.mark.long
-def test_old_release_still_compares_calls_whose_secrets_it_masks(v0_3_0, present, tmp_path):
-    def call(version, *calls):
-        return run(version, "-c", SECRET_PROGRAM, *calls, cwd=tmp_path).split()
-
-    assert call(present, "a 5 password canary") == ["5"]
-    calls = "a 5 password canary", "a 6 password canary", "a 5 password other"
-    assert call(v0_3_0, *calls) == ["5", "conflict", "conflict"]
 
 
 REQUIRED_PROGRAM = """
@@ -134,14 +121,14 @@ with coordinator.blocking:
 """
 
 
-def test_old_release_compares_arguments_beside_required_secrets(v0_3_0, present, tmp_path):
+def test_previous_release_compares_arguments_beside_required_secrets(v0_9_0, present, tmp_path):
     def call(version, *calls):
         return run(version, "-c", REQUIRED_PROGRAM, *calls, cwd=tmp_path).split()
 
     same, changed = "5 canary canary", ("6 canary canary", "5 canary canary note")
     secrets = "5 other canary", "5 canary other"
     assert call(present, same, same, *changed, *secrets) == ["5"] * 2 + ["conflict"] * 4
-    assert call(v0_3_0, same, *changed, *secrets) == ["5", "conflict", "conflict", "5", "5"]
+    assert call(v0_9_0, same, *changed, *secrets) == ["5"] + ["conflict"] * 4
 
 
 ORIGIN_PROGRAM = """
@@ -171,12 +158,10 @@ with coordinator.blocking:
 
 @pytest.mark.parametrize(
     "release",
-    long_except(("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"), "0.8.0"),
+    long_except([release.name for release in COMMITS], "0.9.0"),
     indirect=True,
 )
-def test_keys_of_two_services_are_shared_in_both_directions(
-    release, present, install_version, tmp_path
-):
+def test_keys_of_two_services_are_shared(release, present, tmp_path):
     def call(version, *arguments):
         return run(version, "-c", ORIGIN_PROGRAM, *arguments, cwd=tmp_path).split()
 
@@ -186,12 +171,9 @@ def test_keys_of_two_services_are_shared_in_both_directions(
         "billing",
         "shipping",
     ]
-    warns = release in map(install_version, ("0.6.0", "0.7.0", "0.8.0"))
-    warnings = ["key-of-other-service"] if warns else []
-    assert call(release, "billing", "new") == [*warnings, "shipping"]
 
 
-def test_key_is_stored_as_0_5_0_stores_it(v0_5_0, present, tmp_path):
+def test_key_is_stored_as_0_9_0_stores_it(v0_9_0, present, tmp_path):
     program = f"""{ORIGIN_PROGRAM}
     from syncpoint.coordinator.log.base import KEY_SPACE
     from syncpoint.coordinator.model import Claim
@@ -201,6 +183,6 @@ def test_key_is_stored_as_0_5_0_stores_it(v0_5_0, present, tmp_path):
 
     print(coordinator.blocking.run(read_key()).attachment)
 """
-    old = run(v0_5_0, "-c", program, "billing", "old", cwd=tmp_path)
+    old = run(v0_9_0, "-c", program, "billing", "old", cwd=tmp_path)
     assert '"billing"' in old
     assert run(present, "-c", program, "billing", "new", cwd=tmp_path) == old

@@ -1,4 +1,4 @@
-"""After a rollback, a release alone finishes the Kafka work of a crash of the present code."""
+"""After a rollback, 0.9.0 alone finishes the Kafka work of a crash of the present code."""
 
 from __future__ import annotations
 
@@ -22,10 +22,7 @@ from tests.support.servers.kafka import stable_offset_lag
 from tests.support.servers.postgres import gids, new_log, query
 from tests.support.waiting import PATIENCE, until
 
-pytestmark = [
-    pytest.mark.long,
-    pytest.mark.parametrize("release", ["0.8.0", "0.7.0", "0.6.0"], indirect=True),
-]
+pytestmark = pytest.mark.long
 
 INSERT = "INSERT INTO entry (note) VALUES (%s)"
 SERVICE = f"""
@@ -57,10 +54,10 @@ def log(postgres_server) -> str:
 
 
 @pytest.fixture
-def start_release(release: Path, log, broker, topic, tmp_path) -> Callable[[str, str], Process]:
+def start_release(v0_9_0: Path, log, broker, topic, tmp_path) -> Callable[[str, str], Process]:
     def start(database: str, mode: str) -> Process:
         arguments = "-c", SERVICE, log, database, broker.bootstrap_servers, topic, mode
-        return Process(release, *arguments, cwd=tmp_path, variables={})
+        return Process(v0_9_0, *arguments, cwd=tmp_path, variables={})
 
     return start
 

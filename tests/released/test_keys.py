@@ -1,4 +1,4 @@
-"""Old and new processes on one log honour each other's idempotency keys."""
+"""The present code honours the idempotency keys of 0.1.0."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("log_url", ["sqlite", "etcd"], indirect=True)
-def test_idempotency_keys_work_across_versions(
+def test_idempotency_keys_of_0_1_0_are_honoured(
     v0_1_0: Path, present: Path, tmp_path: Path, log_url: str
 ) -> None:
     (tmp_path / "program.py").write_text(PROGRAM)
@@ -55,7 +55,6 @@ def test_idempotency_keys_work_across_versions(
     assert call(v0_1_0, "pay-old-ann", "book-old-ann") == done
     keys = "pay-old-ann", "book-old-ann", "pay-new-ann", "book-new-ann"
     assert call(present, *keys) == [*repeated, *done]
-    assert call(v0_1_0, *keys) == repeated * 2
     assert call(present, *keys, "pay-new-bob", "book-new-bob") == [
         *repeated * 2,
         *["AnotherRequest"] * 2,

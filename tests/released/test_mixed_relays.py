@@ -1,4 +1,4 @@
-"""A relay of 0.8.0, which never stands by, runs beside a current one."""
+"""A relay of 0.9.0 runs beside a current one."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ asyncio.run(main())
 @pytest.mark.long
 @pytest.mark.parametrize("server", ["stock_database", "database"])
 async def test_relays_of_two_releases_publish_once_and_in_order(
-    request, v0_8_0, postgres_server, broker, topic, tmp_path, server
+    request, v0_9_0, postgres_server, broker, topic, tmp_path, server
 ):
     log = new_log(postgres_server)
     database = create_outbox_table(request.getfixturevalue(server), ordered=True)
@@ -65,7 +65,7 @@ async def test_relays_of_two_releases_publish_once_and_in_order(
         running_relay(Relay(shop.coordinator, shop.events)),
         await psycopg.AsyncConnection.connect(database) as connection,
     ):
-        old = asyncio.create_task(asyncio.to_thread(versions.run, v0_8_0, *program, cwd=tmp_path))
+        old = asyncio.create_task(asyncio.to_thread(versions.run, v0_9_0, *program, cwd=tmp_path))
         while not old.done():
             await send(connection, 20)
         await old

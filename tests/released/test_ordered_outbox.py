@@ -1,4 +1,4 @@
-"""Writers and relays of 0.7.0 share an outbox table with ordered writers of two databases."""
+"""An outbox table of 0.7.0 keeps its rows when it is migrated for ordered writers."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from tests.support.waiting import PATIENCE
 SERVICE = f"""
 import asyncio, sys
 from syncpoint import Coordinator
-from syncpoint.kafka import Kafka, Relay
+from syncpoint.kafka import Kafka
 from syncpoint.postgres import PostgreSQL
 
-log, database, servers, topic, value, *relays = sys.argv[1:]
+log, database, servers, topic, value = sys.argv[1:]
 ledger = PostgreSQL("ledger", database)
 events = Kafka("events", servers, mode="outbox", outbox=ledger)
 shop = Coordinator(log, cluster="shop", participants=[ledger, events])
@@ -27,8 +27,6 @@ shop = Coordinator(log, cluster="shop", participants=[ledger, events])
 async def main():
     await events.outbox.create()
     async with shop:
-        if relays:
-            await Relay(shop, events).once()
         async with shop.transaction(timeout={PATIENCE}):
             await events.send(topic, value.encode(), key=b"key")
 
@@ -37,7 +35,7 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("server", ["stock_database", long("database")])
-async def test_releases_publish_each_others_rows_after_migration(
+async def test_row_of_0_7_0_is_published_first_after_migration(
     request, v0_7_0, postgres_server, second_database, broker, topic, tmp_path, server
 ):
     log = new_log(postgres_server)
@@ -52,8 +50,6 @@ async def test_releases_publish_each_others_rows_after_migration(
     assert await shop.events.outbox.create()
     async with shop.coordinator:
         await shop.send(topic, [("key", 2), ("key", 3)])
-        await run_release("4", "relay")
-        await shop.send(topic, [("key", 5)])
-        assert await shop.relay().once() == 2
-    await check_exactly_once(shop.servers, topic, [("key", value) for value in range(1, 6)])
+        assert await shop.relay().once() == 3
+    await check_exactly_once(shop.servers, topic, [("key", value) for value in range(1, 4)])
     assert not any(record.headers for record in await read_committed(shop.servers, topic))

@@ -1,4 +1,4 @@
-"""Writes of a release overlap with those of the present code, on a PostgreSQL log."""
+"""Writes of 0.9.0 overlap with those of the present code, on a PostgreSQL log."""
 
 from __future__ import annotations
 
@@ -20,7 +20,6 @@ from tests.integration.overlaps.postgresql_log import (
 )
 from tests.integration.overlaps.scenarios import SCENARIOS
 from tests.released.versions import ROOT, command, environment
-from tests.support.marks import long, long_except
 from tests.support.waiting import until
 
 COMMITS = (
@@ -72,31 +71,27 @@ def open_log(database, holder, contender):
     )
 
 
-@pytest.mark.parametrize(
-    "release", long_except(("0.5.0", "0.6.0", "0.7.0", "0.8.0"), "0.8.0"), indirect=True
-)
 @pytest.mark.parametrize("is_release_held", [True, False])
 async def test_decision_is_written_once_beside_a_release(
-    release, present, is_release_held, database
+    v0_9_0, present, is_release_held, database
 ):
-    versions = (release, present) if is_release_held else (present, release)
+    versions = (v0_9_0, present) if is_release_held else (present, v0_9_0)
     async with open_log(database, *versions) as log:
         report = await check_pairs(log, ["lock"], PAIRS)
     assert report.violations == []
     assert report.overlaps == len(PAIRS) * len(log.hold_points)
 
 
-@pytest.mark.parametrize("release", ["0.8.0", long("0.7.0")], indirect=True)
 @pytest.mark.parametrize("is_release_held", [True, False])
 @pytest.mark.parametrize(
     ("scenario", "batch"), [("key", "attempt_in_batch"), ("retry", "next_attempt_in_batch")]
 )
 async def test_batched_attempt_equals_a_serial_order_beside_a_release(
-    release, present, is_release_held, scenario, batch, database
+    v0_9_0, present, is_release_held, scenario, batch, database
 ):
     setup, operations = SCENARIOS[scenario]
     singles = [name for name in operations if not name.endswith("_in_batch")]
-    versions = (release, present) if is_release_held else (present, release)
+    versions = (v0_9_0, present) if is_release_held else (present, v0_9_0)
     pairs = [(name, batch) if is_release_held else (batch, name) for name in singles]
     async with open_log(database, *versions) as log:
         report = await check_pairs(log, setup, pairs)

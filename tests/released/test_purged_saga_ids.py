@@ -1,4 +1,4 @@
-"""0.1.0 can use a log that the present code opened, and saga ids that it purges stay used."""
+"""A saga id stays used if 0.1.0 purged it from a log that it shared with a later release."""
 
 from __future__ import annotations
 
@@ -11,12 +11,11 @@ from tests.released.versions import run
 pytestmark = pytest.mark.long
 
 PROGRAM = """
-import asyncio, os, sys, time
-from coordinator import Coordinator, Settings, TransactionError
+import asyncio, sys, time
+from coordinator import Coordinator, TransactionError
 from saga import Sagas
 
-settings = Settings(timeout=float(os.environ.get("START_TIMEOUT", 60)))
-coordinator = Coordinator("sqlite:///log.db", cluster="shop", settings=settings)
+coordinator = Coordinator("sqlite:///log.db", cluster="shop")
 sagas = Sagas(coordinator)
 
 @sagas.step(pivot=True)
@@ -42,14 +41,11 @@ asyncio.run(main(sys.argv[1], sys.argv[2:]))
 
 
 def test_saga_id_purged_by_0_1_0_does_not_run_again(
-    v0_1_0: Path, present: Path, tmp_path: Path
+    v0_1_0: Path, v0_9_0: Path, present: Path, tmp_path: Path
 ) -> None:
     program = tmp_path / "pay.py"
     program.write_text(PROGRAM)
-    assert run(present, program, "17", cwd=tmp_path) == "charged\n"
+    assert run(v0_9_0, program, "17", cwd=tmp_path) == "charged\n"
     assert run(v0_1_0, program, "18", "forget", cwd=tmp_path) == "charged\n2\n"
     output = run(present, program, "17", cwd=tmp_path)
     assert "does not run again" in output and "charged" not in output
-    # timing: 0.1.0 repeats the start, which cannot succeed, until its timeout
-    output = run(v0_1_0, program, "17", cwd=tmp_path, variables={"START_TIMEOUT": "1"})
-    assert "start it again under the same id" in output and "charged" not in output

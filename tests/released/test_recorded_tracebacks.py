@@ -1,4 +1,4 @@
-"""Releases continue a saga whose journal has tracebacks, and their own journals are explained."""
+"""Failures that 0.2.0 recorded are shown, although they have no traceback."""
 
 from __future__ import annotations
 
@@ -32,8 +32,6 @@ async def order() -> str:
 
 async def main():
     async with coordinator:
-        if sys.argv[1] == "finish":
-            return print(await order.with_id("o1")())
         await order.with_id("o1").start()
         while len(calls) < 4:
             await asyncio.sleep(0.01)
@@ -53,13 +51,6 @@ def show(present, directory):
     return json.loads(
         run(present, "-m", "syncpoint", "sagas", "show", "o1", "--json", cwd=directory)
     )
-
-
-@pytest.mark.parametrize("release", ["0.1.0", "0.2.0"], indirect=True)
-def test_release_continues_saga_with_tracebacks(release, present, program, tmp_path):
-    program(present, "fail")
-    assert "in charge" in show(present, tmp_path)["steps"][0]["traceback"]
-    assert program(release, "finish") == "charged\n"
 
 
 def test_failures_of_0_2_0_are_shown_without_traceback(v0_2_0, present, program, tmp_path):

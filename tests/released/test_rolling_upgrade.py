@@ -1,4 +1,4 @@
-"""Processes of a release and of the present code share a log under load, and are killed."""
+"""Processes of 0.9.0 and of the present code share a log under load, and are killed."""
 
 from __future__ import annotations
 
@@ -12,29 +12,12 @@ from typing import Any
 
 import pytest
 
-from tests.released.versions import TIMEOUT, command, environment, run
+from tests.released.versions import RELEASE_0_9_0, TIMEOUT, command, environment, run
 from tests.support.marks import long
 from tests.support.servers.postgres import gids, new_database, query
 from tests.support.waiting import until_blocking
 
 BOOKINGS = "CREATE TABLE booking (name text PRIMARY KEY, amount int)"
-
-# Runs the recorded program, and lists the prepared branches just before it kills itself. Afterwards
-# the other process may resolve them before the test can look.
-WORKER = """
-import os, pathlib, runpy, sys
-import bank
-
-def list_and_kill(pid, number, kill=os.kill):
-    if pid == os.getpid() and number:
-        query = "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()"
-        rows = bank.ask(bank.ACCOUNTS, query) + bank.ask(bank.LEDGER, query)
-        pathlib.Path(f"in doubt {sys.argv[-1]}").write_text("\\n".join(gid for gid, in rows))
-    kill(pid, number)
-
-os.kill = list_and_kill
-runpy.run_module("moving", run_name="__main__")
-"""
 
 
 class Deployment:
@@ -44,7 +27,6 @@ class Deployment:
         self.folder = folder
         self.urls = accounts, ledger
         self.variables = {"SYNCPOINT_LOG": log, "ACCOUNTS_URL": accounts, "LEDGER_URL": ledger}
-        (folder / "worker.py").write_text(WORKER)
         for url in self.urls:
             query(url, BOOKINGS)
 
@@ -53,9 +35,9 @@ class Deployment:
         """Start a worker, and kill it at the end of the block if it still runs."""
         with (self.folder / f"{name}.txt").open("w") as output:
             process = subprocess.Popen(
-                command(self.folder / "worker.py", name),
+                command(RELEASE_0_9_0 / "transfers.py", name),
                 cwd=self.folder,
-                env=environment(version, **self.variables),
+                env=environment(version, RELEASE_0_9_0, **self.variables),
                 stdin=subprocess.PIPE,
                 stdout=output,
                 text=True,
@@ -88,9 +70,11 @@ class Deployment:
         return [gid for url in self.urls for gid in gids(url)]
 
     def run_json(self, version: Path, *arguments: str) -> Any:
-        app = ("--json", "--app", "moving:coordinator")
-        line = ("-m", "coordinator", *arguments, *app)
-        return json.loads(run(version, *line, cwd=self.folder, variables=self.variables))
+        app = ("--json", "--app", "transfers:coordinator")
+        line = ("-m", "syncpoint", *arguments, *app)
+        return json.loads(
+            run(version, *line, cwd=self.folder, variables=self.variables, programs=RELEASE_0_9_0)
+        )
 
     def booked(self) -> list[dict[Any, Any]]:
         """Return the bookings of each database, by name."""
@@ -104,51 +88,29 @@ def deployment(log_url: str, postgres_server: Any, tmp_path: Path) -> Deployment
     )
 
 
-@pytest.mark.parametrize(
-    ("release", "log_url"),
-    [
-        ("0.8.0", "sqlite"),
-        long("0.8.0", "postgresql"),
-        long("0.8.0", "etcd"),
-        long("0.7.0", "sqlite"),
-        long("0.7.0", "postgresql"),
-        long("0.7.0", "etcd"),
-        long("0.6.0", "sqlite"),
-        long("0.6.0", "postgresql"),
-        long("0.6.0", "etcd"),
-        long("0.5.0", "sqlite"),
-        long("0.5.0", "postgresql"),
-        long("0.5.0", "etcd"),
-        long("0.4.0", "sqlite"),
-        long("0.4.0", "postgresql"),
-        long("0.4.0", "etcd"),
-        long("0.3.0", "sqlite"),
-        long("0.3.0", "postgresql"),
-        long("0.2.0", "sqlite"),
-        long("0.2.0", "postgresql"),
-        long("0.1.0", "sqlite"),
-        long("0.1.0", "etcd"),
-    ],
-    indirect=True,
-)
-def test_both_versions_work_on_one_log(
-    deployment: Deployment, release: Path, present: Path
-) -> None:
-    create = ("-m", "coordinator", "barrier", "create", "accounts", "--app", "moving:coordinator")
-    run(release, *create, cwd=deployment.folder, variables=deployment.variables)
+@pytest.mark.parametrize("log_url", ["sqlite", long("postgresql"), long("etcd")], indirect=True)
+def test_both_versions_work_on_one_log(deployment: Deployment, v0_9_0: Path, present: Path) -> None:
+    create = ("-m", "syncpoint", "barrier", "create", "accounts", "--app", "transfers:coordinator")
+    run(
+        v0_9_0,
+        *create,
+        cwd=deployment.folder,
+        variables=deployment.variables,
+        programs=RELEASE_0_9_0,
+    )
     with ExitStack() as running:
-        old = running.enter_context(deployment.process(release, "old"))
+        old = running.enter_context(deployment.process(v0_9_0, "old"))
         new = running.enter_context(deployment.process(present, "new"))
         deployment.wait_for("old", "new")
         deployment.kill("old", old)
         deployment.wait_for("new")
-        running.enter_context(deployment.process(release, "old again"))
+        running.enter_context(deployment.process(v0_9_0, "old again"))
         deployment.wait_for("old again", "new")
         deployment.kill("new", new)
         running.enter_context(deployment.process(present, "new again"))
         deployment.wait_for("old again", "new again")
         (deployment.folder / "stop").touch()
-        until_blocking(lambda: deployment.run_json(release, "sagas", "list")["sagas"] == [])
+        until_blocking(lambda: deployment.run_json(v0_9_0, "sagas", "list")["sagas"] == [])
         until_blocking(lambda: deployment.run_json(present, "list")["transactions"] == [])
     accounts, ledger = deployment.booked()
     assert sum(accounts.values()) == sum(ledger.values()) and not deployment.prepared()

@@ -1,4 +1,4 @@
-"""A release from 0.2.0 on and the present code share a log, and finish each other's work."""
+"""0.9.0 and the present code share a log, and finish each other's work."""
 
 from __future__ import annotations
 
@@ -14,42 +14,20 @@ from tests.support.servers.postgres import query
 from tests.support.waiting import until_blocking
 
 pytestmark = pytest.mark.parametrize(
-    ("release", "log_url"),
-    [
-        ("0.8.0", "sqlite"),
-        long("0.8.0", "postgresql"),
-        long("0.8.0", "etcd"),
-        long("0.7.0", "sqlite"),
-        long("0.7.0", "postgresql"),
-        long("0.7.0", "etcd"),
-        long("0.6.0", "sqlite"),
-        long("0.6.0", "postgresql"),
-        long("0.6.0", "etcd"),
-        long("0.5.0", "sqlite"),
-        long("0.5.0", "postgresql"),
-        long("0.5.0", "etcd"),
-        long("0.4.0", "sqlite"),
-        long("0.4.0", "postgresql"),
-        long("0.4.0", "etcd"),
-        long("0.3.0", "sqlite"),
-        long("0.3.0", "postgresql"),
-        long("0.2.0", "sqlite"),
-        long("0.2.0", "postgresql"),
-    ],
-    indirect=True,
+    "log_url", ["sqlite", long("postgresql"), long("etcd")], indirect=True
 )
 
 
 @pytest.mark.long
-def test_release_finishes_work_of_present_code(depot: Depot, release: Path, present: Path) -> None:
+def test_release_finishes_work_of_present_code(depot: Depot, v0_9_0: Path, present: Path) -> None:
     """The opposite direction is in `test_data_0_2_0.py`."""
-    check_takeover(depot, writer=present, finisher=release)
+    check_takeover(depot, writer=present, finisher=v0_9_0)
 
 
 def test_running_versions_share_keys_locks_and_sagas(
-    depot: Depot, release: Path, present: Path
+    depot: Depot, v0_9_0: Path, present: Path
 ) -> None:
-    with depot.start(release) as old, depot.start(present) as new:
+    with depot.start(v0_9_0) as old, depot.start(present) as new:
         for name, owner, other in (("old", old, new), ("new", new, old)):
             check_keys(name, owner, other)
             check_locks(depot, name, owner, other)
@@ -94,11 +72,11 @@ def check_saga(name: str, owner: Process, other: Process) -> None:
 
 
 def test_running_daemons_share_an_lra(
-    log_url: str, release: Path, present: Path, tmp_path: Path
+    log_url: str, v0_9_0: Path, present: Path, tmp_path: Path
 ) -> None:
     with (
         serve_participants() as participants,
-        Daemon(release, tmp_path, log_url) as old,
+        Daemon(v0_9_0, tmp_path, log_url) as old,
         Daemon(present, tmp_path, log_url) as new,
     ):
         for name, starter, closer in (("old", old, new), ("new", new, old)):

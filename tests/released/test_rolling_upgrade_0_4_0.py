@@ -1,33 +1,20 @@
-"""A release and the present code share members, limits, queues, schedules and due times."""
+"""0.9.0 and the present code share members, limits, queues, schedules and due times."""
 
 from __future__ import annotations
 
 import pytest
 
 from tests.released.scenario_0_4_0 import Bakery
-from tests.support.marks import long_except
+from tests.released.version_pairs import ROLLBACK, UPGRADE, list_pairs
+from tests.support.marks import long, long_except
 from tests.support.waiting import until_blocking
 
 BACKENDS = ("sqlite", "postgresql", "etcd")
 
-pytestmark = [
-    pytest.mark.parametrize(
-        "release",
-        long_except(["0.8.0", "0.7.0", "0.6.0", "0.5.0", "0.4.0"], "0.8.0"),
-        indirect=True,
-    ),
-    pytest.mark.parametrize(
-        "versions", long_except(["upgrade", "rollback"], "upgrade"), indirect=True
-    ),
-]
+both_orders = pytest.mark.parametrize("versions", [UPGRADE, long(ROLLBACK)], indirect=True)
 
 
-@pytest.fixture
-def versions(request, release, present):
-    """The version that starts first, and the one that follows it."""
-    return (release, present) if request.param == "upgrade" else (present, release)
-
-
+@pytest.mark.parametrize("versions", list_pairs("0.4.0"), indirect=True)
 @pytest.mark.parametrize("log_url", long_except(BACKENDS, "etcd"), indirect=True)
 def test_bakery_of_killed_version_is_finished(versions, log_url, tmp_path):
     writer, finisher = versions
@@ -36,6 +23,7 @@ def test_bakery_of_killed_version_is_finished(versions, log_url, tmp_path):
     bakery.finish(finisher)
 
 
+@both_orders
 @pytest.mark.parametrize("log_url", long_except(BACKENDS, "postgresql"), indirect=True)
 def test_running_versions_share_members_and_limit(versions, log_url, tmp_path):
     bakery = Bakery(tmp_path, log_url)
@@ -60,6 +48,7 @@ def count_releases(process):
     return len({member["release"] for member in members})
 
 
+@both_orders
 @pytest.mark.parametrize("log_url", long_except(BACKENDS, "sqlite"), indirect=True)
 def test_running_worker_gets_saga_and_events_of_client(versions, log_url, tmp_path):
     bakery = Bakery(tmp_path, log_url)

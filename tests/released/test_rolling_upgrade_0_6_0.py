@@ -1,4 +1,4 @@
-"""Releases from 0.6.0 on and the present code share sagas, delegated commits and seals."""
+"""The present code finishes a release's remote sagas, delegated commits and seals."""
 
 from __future__ import annotations
 
@@ -6,18 +6,11 @@ import pytest
 
 from syncpoint import Coordinator, Status
 from tests.released.scenario_0_6_0 import Market
+from tests.released.version_pairs import list_pairs
 from tests.support.marks import long, long_except
 from tests.support.servers.postgres import new_database, query
 
-pytestmark = pytest.mark.parametrize(
-    "release", ["0.8.0", long("0.7.0"), long("0.6.0")], indirect=True
-)
-
-
-@pytest.fixture(params=["upgrade", long("rollback")])
-def versions(request, release, present):
-    """The version that leaves work, and the one that finishes it."""
-    return (release, present) if request.param == "upgrade" else (present, release)
+pytestmark = pytest.mark.parametrize("versions", list_pairs("0.6.0"), indirect=True)
 
 
 @pytest.mark.parametrize(
@@ -27,7 +20,7 @@ def test_market_of_other_version_is_finished(versions, log_url, present, tmp_pat
     writer, finisher = versions
     market = Market(tmp_path, log_url)
     market.leave(writer)
-    market.run_command(present, "check", "--rollback-to", "0.6.0")
+    market.run_command(present, "check", "--rollback-to", "0.9.0")
     if log_url.startswith("postgresql"):
         market.run_command(finisher, "log", "restored", "--seal", market.seal(writer))
     market.finish(finisher)
@@ -48,9 +41,7 @@ def test_delegated_commit_of_other_version_is_recovered(
     database = new_database(postgres_server)
     market = Market(tmp_path, log_url, STOCK_URL=database)
     transaction = market.interrupt_delegated_commit(writer, point)
-    with pytest.raises(AssertionError, match="commits of slow transactions"):
-        market.run_command(present, "check", "--rollback-to", "0.5.0")
-    market.run_command(present, "check", "--rollback-to", "0.6.0")
+    market.run_command(present, "check", "--rollback-to", "0.9.0")
     market.run_command(finisher, "drain", "--keep-log")
     assert query(database, "SELECT name FROM booking") == bookings
     with Coordinator(log_url, cluster="market").blocking as coordinator:

@@ -1,4 +1,4 @@
-"""Release 0.7.0 and the present code finish each other's sagas that follow a two-phase commit."""
+"""Sagas that follow a two-phase commit are finished by another version."""
 
 from __future__ import annotations
 
@@ -62,13 +62,13 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("payloads", ["encoded", long("plain")])
-@pytest.mark.parametrize("direction", [long("upgrade"), "rollback"])
-def test_other_release_finishes_the_sagas(direction, payloads, v0_7_0, present, tmp_path):
+@pytest.mark.parametrize("numbers", ["present 0.9.0", long("0.9.0 present"), long("0.7.0 present")])
+def test_other_release_finishes_the_sagas(numbers, payloads, install_version, tmp_path):
     def run(version, action, *awaited):
         return versions.run(version, "-c", SERVICE, action, payloads, *awaited, cwd=tmp_path)
 
-    writer, finisher = (v0_7_0, present) if direction == "upgrade" else (present, v0_7_0)
-    # The present code's commit is held until the journal records the wait.
-    run(writer, "begin", *(["to commit in stock"] if writer is present else []))
+    writer, finisher = map(install_version, numbers.split())
+    # The commit is held until the journal records the wait, which 0.7.0 does not do.
+    run(writer, "begin", *([] if "0.7.0" in numbers else ["to commit in stock"]))
     run(writer, "enqueue")
     assert run(finisher, "finish").split() == ["chair", "table"]

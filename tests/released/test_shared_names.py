@@ -65,8 +65,8 @@ def create_service(log, url):
     [
         "0.5.0 0.5.0",
         "present present",
-        *map(long, ("0.5.0 present", "present 0.5.0", "0.6.0 present", "present 0.6.0")),
-        *map(long, ("0.7.0 present", "present 0.7.0", "0.8.0 present", "present 0.8.0")),
+        *map(long, ("0.6.0 0.6.0", "0.7.0 0.7.0", "0.8.0 0.8.0")),
+        *map(long, ("0.9.0 present", "present 0.9.0")),
     ],
 )
 async def test_service_restarts_and_finishes_its_commit(

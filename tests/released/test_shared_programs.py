@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.released.versions import RELEASE_0_8_0, ROOT, install_release, run
+from tests.released.versions import RELEASE_0_9_0, ROOT, install_release, run
 
 
 @pytest.mark.parametrize(
@@ -18,6 +18,6 @@ from tests.released.versions import RELEASE_0_8_0, ROOT, install_release, run
     ],
 )
 def test_program_can_be_imported_on_a_release(module, tmp_path):
-    release = install_release(RELEASE_0_8_0)
+    release = install_release(RELEASE_0_9_0)
     program = f"import {module}, syncpoint; print(syncpoint.__file__)"
     assert run(release, "-c", program, cwd=tmp_path, programs=ROOT).startswith(str(release))

@@ -1,4 +1,4 @@
-"""Timers in journals of earlier releases, and those releases on the present code's journals."""
+"""Timers in the journals of earlier releases."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def define(parts):
     async def note(text: str) -> None:
         print(text)
 
-    @sagas.saga(timeout=90 * 86400 if "limited" in parts else None)
+    @sagas.saga
     async def trial() -> None:
         for part in parts:
             if part == "tips" and not await sagas.version("tips"):
@@ -79,13 +79,6 @@ def test_recorded_due_time_of_0_2_0_reveals_an_added_sleep(v0_2_0, present, prog
     assert program(present, "check", [[0.1, 1.2, TRIAL], [0.5, TRIAL]]).split() == ["parked", "ok"]
 
 
-@pytest.mark.parametrize("release", ["0.1.0", "0.2.0"], indirect=True)
-@pytest.mark.long
-def test_release_replays_timers_of_the_present_code(release, present, program):
-    program(present, "start", [0.1, TRIAL, "charge"])
-    assert program(release, "finish", [0.1, 0.1, "charge"]) == "charge\n"
-
-
 @pytest.mark.parametrize("release", ["0.3.0", long("0.2.0")], indirect=True)
 def test_guarded_step_is_skipped_in_a_sleeping_saga_of_release(release, present, program):
     program(release, "start", ["a", TRIAL])
@@ -102,9 +95,3 @@ def test_version_that_0_3_0_chose_before_a_pending_sleep_is_kept(v0_3_0, present
         "ok",
         "parked",
     ]
-
-
-@pytest.mark.parametrize("release", [long("0.1.0"), long("0.2.0"), "0.3.0"], indirect=True)
-def test_release_ignores_the_recorded_saga_timeout(release, present, program):
-    program(present, "start", ["limited", TRIAL])
-    assert program(release, "finish", ["limited", 0.1, "charge"]) == "charge\n"

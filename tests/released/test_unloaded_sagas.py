@@ -1,4 +1,4 @@
-"""Earlier releases continue an unloaded saga, and their events wake it."""
+"""An event that a release without due times stored for an unloaded saga wakes that saga."""
 
 from __future__ import annotations
 
@@ -38,12 +38,10 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.parametrize("finisher", ["release", "present"])
 @pytest.mark.parametrize(
     ("release", "log_url"), [("0.2.0", "sqlite"), ("0.3.0", "postgresql")], indirect=True
 )
-def test_unloaded_saga_gets_event_of_release(release, present, log_url, finisher, tmp_path):
-    run(present, "-c", PROGRAM, log_url, "unload", cwd=tmp_path)
+def test_unloaded_saga_gets_event_of_release(release, v0_9_0, present, log_url, tmp_path):
+    run(v0_9_0, "-c", PROGRAM, log_url, "unload", cwd=tmp_path)
     run(release, "-c", PROGRAM, log_url, "send", cwd=tmp_path)
-    version = release if finisher == "release" else present
-    assert run(version, "-c", PROGRAM, log_url, "finish", cwd=tmp_path) == "published\n"
+    assert run(present, "-c", PROGRAM, log_url, "finish", cwd=tmp_path) == "published\n"

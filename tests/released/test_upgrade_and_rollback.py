@@ -1,4 +1,4 @@
-"""A service is upgraded from a release and rolled back. That release alone finishes its work."""
+"""A service is upgraded from 0.9.0 and rolled back. Then 0.9.0 alone finishes its work."""
 
 from __future__ import annotations
 
@@ -99,26 +99,20 @@ def warehouse(log_url, pause, postgres_server, tmp_path) -> Iterator[Warehouse]:
 
 
 @pytest.mark.parametrize(
-    ("number", "log_url", "signal", "rollback", "pause"),
+    ("log_url", "signal", "rollback", "pause"),
     [
-        ("0.8.0", "postgresql", SIGKILL, "at once", SHORT_PAUSE),
-        ("0.8.0", "postgresql", SIGTERM, "at once", LONG_PAUSE),
-        ("0.8.0", "postgresql", SIGTERM, "rolling", SHORT_PAUSE),
-        ("0.8.0", "sqlite", SIGKILL, "at once", SHORT_PAUSE),
-        ("0.8.0", "etcd", SIGKILL, "rolling", SHORT_PAUSE),
-        ("0.7.0", "postgresql", SIGKILL, "at once", SHORT_PAUSE),
-        ("0.6.0", "postgresql", SIGKILL, "at once", SHORT_PAUSE),
-        ("0.5.0", "postgresql", SIGKILL, "at once", SHORT_PAUSE),
+        ("postgresql", SIGKILL, "at once", SHORT_PAUSE),
+        ("postgresql", SIGTERM, "at once", LONG_PAUSE),
+        ("postgresql", SIGTERM, "rolling", SHORT_PAUSE),
+        ("sqlite", SIGKILL, "at once", SHORT_PAUSE),
+        ("etcd", SIGKILL, "rolling", SHORT_PAUSE),
     ],
     indirect=["log_url"],
     ids=lambda value: getattr(value, "name", None),
 )
-def test_rollback_finishes_all_work_once(
-    warehouse, number, signal, rollback, pause, install_version, present
-):
-    release = install_version(number)
+def test_rollback_finishes_all_work_once(warehouse, signal, rollback, pause, v0_9_0, present):
     for role in ROLES:
-        warehouse.start(role, release)
+        warehouse.start(role, v0_9_0)
     warehouse.submit("worker 1", "start", "old")
     warehouse.submit("web", "enqueue", "old")
 
@@ -129,24 +123,24 @@ def test_rollback_finishes_all_work_once(
             warehouse.submit(role, "start", "mixed")
     warehouse.submit("worker 2", "start", "new")
     wait_for_stored_waits(warehouse, pause)
-    warehouse.run_command(present, "check", "--rollback-to", number)
+    warehouse.run_command(present, "check", "--rollback-to", "0.9.0")
 
     for role in ROLES:
         if role == "web":  # no newer worker is left to claim these
             warehouse.submit(role, "enqueue", "new")
         warehouse.stop(role, signal)
         if rollback == "rolling":
-            warehouse.start(role, release)
+            warehouse.start(role, v0_9_0)
     in_doubt = warehouse.list_prepared()
     if rollback == "at once":
         assert in_doubt or signal == SIGTERM
         for role in ROLES:
-            warehouse.start(role, release)
+            warehouse.start(role, v0_9_0)
 
     until_blocking(lambda: not in_doubt & warehouse.list_prepared())
-    finish_work(warehouse, release, pause)
+    finish_work(warehouse, v0_9_0, pause)
     check_effects(warehouse)
-    warehouse.run_command(release, "recover")
+    warehouse.run_command(v0_9_0, "recover")
 
 
 def wait_for_stored_waits(warehouse: Warehouse, pause: int) -> None:

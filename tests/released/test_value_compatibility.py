@@ -1,4 +1,4 @@
-"""Recorded values across releases: digests stay the same, and 0.2.0 never misreads a value."""
+"""Values that 0.2.0 recorded keep their digests."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 from tests.released.versions import run
 
 PROGRAM = """
-import asyncio, logging, sys
+import asyncio, sys
 from dataclasses import dataclass
 from datetime import datetime
 from decimal import Decimal
@@ -42,14 +42,6 @@ async def patch(change: Change, given: Visit | None) -> str:
     await sagas.event("go", Change)
     return str(sorted(change.model_fields_set))
 
-class Left(logging.Handler):
-    def emit(self, record):
-        if "does not go on here" in record.getMessage():
-            left.set()
-
-left = asyncio.Event()
-logging.getLogger("syncpoint").addHandler(Left())
-
 async def main():
     async with coordinator:
         if action == "start":
@@ -57,8 +49,6 @@ async def main():
             handle = await patch.with_id("s").start(Change(email="a"), given)
             while "event go" not in str(await handle.doing()):
                 await asyncio.sleep(0.02)
-        elif action == "watch":
-            await left.wait()
         else:
             await sagas.send("s", "go", Change(price=1))
             print(await sagas.handle("s").result())
@@ -77,17 +67,3 @@ def shop(tmp_path):
 def test_values_of_0_2_0_replay_with_the_same_digests(shop, v0_2_0, present):
     assert shop(v0_2_0, "start", "step") == "checked\n"
     assert shop(present, "finish", "step") == "['email', 'price']\n"
-
-
-@pytest.mark.long
-def test_simple_model_is_read_exactly_by_0_2_0(shop, v0_2_0, present):
-    shop(present, "start", "nowhere")
-    assert shop(v0_2_0, "finish", "nowhere") == "['email']\n"
-
-
-@pytest.mark.parametrize("zoned", ["saga", "step"])
-@pytest.mark.long
-def test_exact_value_is_left_alone_by_0_2_0(shop, v0_2_0, present, zoned):
-    shop(present, "start", zoned)
-    assert shop(v0_2_0, "watch", zoned) == ""
-    assert shop(present, "finish", zoned) == "['email']\n"

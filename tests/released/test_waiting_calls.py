@@ -1,4 +1,4 @@
-"""Release 0.4.0 and this one continue each other's sagas whose calls wait for admission."""
+"""The present code finishes sagas that 0.4.0 continued after a later release recorded a wait."""
 
 from __future__ import annotations
 
@@ -49,10 +49,6 @@ async def trip(number: int) -> None:
     await book(number)
 
 @sagas.saga
-async def payment() -> None:
-    await charge()
-
-@sagas.saga
 async def offer() -> None:
     try:
         async with asyncio.timeout(3):
@@ -77,22 +73,14 @@ async def main():
         match action:
             case "leave trip":
                 await leave(trip, 0)
-            case "leave payment":
-                await leave(payment)
             case "leave offer":
                 await leave(offer, until="StepAbandoned")
-            case "leave backlog":
-                await leave(trip, 0)
-                for number in range(1, 220):
-                    await trip.with_id(str(number)).enqueue(number)
-                await wait_for("219", "member=''")
             case "cancel":
                 await sagas.handle("saga").cancel("a mistake")
             case "park":
                 await wait_for("saga", "SagaParked")
             case _:
-                for saga in ("saga", *sys.argv[2:]):
-                    await wait_for(saga, "SagaFinished")
+                await wait_for("saga", "SagaFinished")
                 print((await sagas.handle("saga").status()).name)
 
 asyncio.run(main())
@@ -107,26 +95,16 @@ def act(tmp_path):
     return act
 
 
-def test_call_by_0_4_0_is_compensated_despite_recorded_wait(v0_4_0, present, act):
-    act(present, "leave trip")
+def test_call_by_0_4_0_is_compensated_despite_recorded_wait(v0_4_0, v0_9_0, present, act):
+    act(v0_9_0, "leave trip")
     assert act(v0_4_0, "crash") == ["book 0"]
     act(present, "cancel")
     assert act(present, "finish") == ["undo 0", "COMPENSATED"]
 
 
-def test_0_4_0_does_not_call_cancelled_pivot(v0_4_0, present, act):
-    act(present, "leave payment")
-    act(present, "cancel")
-    assert act(v0_4_0, "finish") == ["COMPENSATED"]
-
-
-def test_0_4_0_finishes_backlog(v0_4_0, present, act):
-    act(present, "leave backlog")
-    *calls, _ = act(v0_4_0, "finish", *map(str, range(1, 220)))
-    assert sorted(calls) == sorted(f"book {number}" for number in range(220))
-
-
-def test_saga_that_0_4_0_parks_after_abandoned_pivot_needs_no_operator(v0_4_0, present, act):
-    act(present, "leave offer")
+def test_saga_that_0_4_0_parks_after_abandoned_pivot_needs_no_operator(
+    v0_4_0, v0_9_0, present, act
+):
+    act(v0_9_0, "leave offer")
     assert act(v0_4_0, "park") == []
     assert act(present, "finish") == ["book 0", "COMPLETED"]

@@ -65,7 +65,7 @@ def test_table_adds_every_feature_between_the_first_and_the_running_release():
 
 
 def test_table_has_every_recorded_release():
-    recorded = {path.parent.name for path in ROOT.glob("tests/released/*/surface.json")}
+    recorded = {path.parent.name for path in ROOT.glob("tests/released/*/source.tar.xz")}
     assert set(EARLIER_RELEASES) == recorded - {RELEASE}
 
 

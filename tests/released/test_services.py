@@ -1,11 +1,9 @@
-"""A service of release 0.5.0, which has one secret, works between two that list it first."""
+"""A service of 0.9.0 is called by one of the present code, and calls another."""
 
 from __future__ import annotations
 
 import asyncio
 import subprocess
-
-import pytest
 
 from tests.released.versions import command, environment
 from tests.support.participants.http.services import SECRET, Payments, Shop, serving
@@ -37,9 +35,8 @@ with coordinator.blocking, make_server("127.0.0.1", 0, app) as server:
 """
 
 
-@pytest.mark.long
-async def test_single_secret_works_with_lists_in_both_directions(
-    v0_5_0, tmp_path, database, second_database
+async def test_transaction_passes_through_a_service_of_0_9_0(
+    v0_9_0, tmp_path, database, second_database
 ):
     log = f"sqlite:///{tmp_path}/log.db"
     secrets = [SECRET, "the secret after the rotation"]
@@ -49,7 +46,7 @@ async def test_single_secret_works_with_lists_in_both_directions(
             subprocess.Popen,
             command("-c", FORWARDER, log, url, SECRET),
             cwd=tmp_path,
-            env=environment(v0_5_0),
+            env=environment(v0_9_0),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
