@@ -5,6 +5,13 @@ from __future__ import annotations
 import pytest
 
 from syncpoint.coordinator.transaction import tasks
+from tests.integration.tasks.shop import open_shop
+
+
+@pytest.fixture
+async def shop(postgres_server):
+    async with open_shop(postgres_server) as shop:
+        yield shop
 
 
 @pytest.fixture

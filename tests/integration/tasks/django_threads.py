@@ -1,4 +1,4 @@
-"""Threads that use Django's ORM after an abort: `python -m … URL [own_tasks]`."""
+"""Threads that use Django's ORM after an abort: `python -m … URL`."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ import django
 from django.conf import settings
 from django.db import connection
 
-from syncpoint import Coordinator, Settings, TransactionError
+from syncpoint import Coordinator, TransactionError
 from syncpoint.django import participant
 from tests.support.waiting import PATIENCE
 
 
-def main(url: str, *, own_tasks: bool) -> None:
+def main(url: str) -> None:
     parts = urlsplit(url)
     database = {
         "ENGINE": "django.db.backends.postgresql",
@@ -30,12 +30,7 @@ def main(url: str, *, own_tasks: bool) -> None:
     }
     settings.configure(DATABASES={"default": database})
     django.setup()
-    coordinator = Coordinator(
-        url,
-        cluster="shop",
-        participants=[participant("default")],
-        settings=Settings(own_tasks=own_tasks),
-    )
+    coordinator = Coordinator(url, cluster="shop", participants=[participant("default")])
     all_waiting = threading.Barrier(3, timeout=PATIENCE)
     has_aborted = threading.Event()
 
@@ -67,4 +62,4 @@ def main(url: str, *, own_tasks: bool) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], own_tasks="own_tasks" in sys.argv)
+    main(sys.argv[1])

@@ -11,7 +11,7 @@ from sqlalchemy import create_engine, insert, select
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 
-from syncpoint import Coordinator, Sagas, Settings
+from syncpoint import Coordinator, Sagas
 from syncpoint.http import Services, TransactionMiddleware
 from syncpoint.kafka import Kafka
 from syncpoint.participants.kafka.outbox.outbox import CREATE
@@ -36,7 +36,7 @@ class Note(Base):
 class Shop:
     """`write_async` and `write_sync` map the kinds of write to their functions."""
 
-    def __init__(self, urls, called_url, called_app, settings, others):
+    def __init__(self, urls, called_url, called_app, others):
         self.urls = urls
         self.url = called_url
         self.app = called_app
@@ -58,9 +58,7 @@ class Shop:
             services,
             *others,
         ]
-        self.coordinator = Coordinator(
-            urls["main"], cluster="shop", participants=participants, settings=settings
-        )
+        self.coordinator = Coordinator(urls["main"], cluster="shop", participants=participants)
         self.sagas = Sagas(self.coordinator)
         self.client = httpx.AsyncClient(transport=services.transport(), base_url=called_url)
         self.sync_client = httpx.Client(
@@ -146,16 +144,15 @@ class Shop:
 
 
 @asynccontextmanager
-async def open_shop(server, *, own_tasks, others=(), define=lambda shop: None):
+async def open_shop(server, *, others=(), define=lambda shop: None):
     """Yield a shop that also serves its own `app`. `define` may add sagas and routes."""
     urls = {name: new_database(server) for name in ("main", "raw", "async", "asyncpg", "sync")}
     for url in urls.values():
         query(url, "CREATE TABLE note (id serial PRIMARY KEY, text text)")
     query(urls["raw"], CREATE)
     app = FastAPI()
-    settings = Settings(own_tasks=own_tasks, unenlisted_work="refuse")
     async with AsyncExitStack() as stack:
-        shop = Shop(urls, await stack.enter_async_context(serving(app)), app, settings, others)
+        shop = Shop(urls, await stack.enter_async_context(serving(app)), app, others)
         define(shop)
         stack.callback(shop.sync_engine.dispose)
         stack.push_async_callback(shop.async_engine.dispose)
@@ -164,3 +161,13 @@ async def open_shop(server, *, own_tasks, others=(), define=lambda shop: None):
         await stack.enter_async_context(shop.client)
         await stack.enter_async_context(shop.coordinator)
         yield shop
+
+
+def add_passing_middleware(app):
+    """Make Starlette run each endpoint in another task than its request."""
+
+    @app.middleware("http")
+    async def pass_on(request, call_next):
+        return await call_next(request)
+
+    app.user_middleware.reverse()  # inside the transaction's

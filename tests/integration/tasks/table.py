@@ -50,11 +50,6 @@ class Cell:
         self.error = None
         self.background = None
 
-    def is_protected(self, *, own_tasks):
-        """Return whether the late write must not be stored."""
-        has_joined = "decorated" in self.way or self.early
-        return bool(own_tasks or has_joined or self.is_always_stopped)
-
     @property
     def is_always_stopped(self):
         """True if the helper is cancelled with the body, or its write needs a transaction."""

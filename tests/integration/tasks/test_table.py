@@ -1,4 +1,4 @@
-"""No task or thread stores a part of an aborted transaction, or else a warning says so."""
+"""No task or thread stores a part of an aborted transaction."""
 
 from __future__ import annotations
 
@@ -33,12 +33,9 @@ from tests.support.waiting import until
 SHARED_WRITES = ("connection", "session", "outbox", "saga", "nested", "http")
 ASYNC_WRITES = (*SHARED_WRITES, "object", "asyncpg")
 
-both_settings = pytest.mark.parametrize("own_tasks", [False, True])
-
 
 async def find_wrong_cells(table, cells, take_warnings, count=None):
     """Run the cells, and describe each whose data, error or warning is not as promised."""
-    own_tasks = table.shop.coordinator.settings.own_tasks
     cells = list(cells)
     warned = set()
     for cell in cells:
@@ -48,23 +45,14 @@ async def find_wrong_cells(table, cells, take_warnings, count=None):
     counts = await (count or table.shop.count)()
     wrong = []
     for cell in cells:
-        expected = cell.get_expected()
-        if cell.is_protected(own_tasks=own_tasks):
-            has_remedy = cell.is_always_stopped or "TaskGroup" in str(cell.error)
-            is_explained = has_remedy and cell not in warned
-        elif cell.late == "saga" and "step" in cell.end:  # outside a transaction it needs an id
-            is_explained = "give it an id" in str(cell.error)
-        else:
-            expected[-1] += 1
-            is_explained = cell in warned
-        if cell.get_stored(counts) != expected or not is_explained:
+        has_remedy = cell.is_always_stopped or "TaskGroup" in str(cell.error)
+        if cell.get_stored(counts) != cell.get_expected() or not has_remedy or cell in warned:
             wrong.append(f"{cell.name} stored {cell.get_stored(counts)}, raised {cell.error!r}")
     assert cells
     return wrong
 
 
-@both_settings
-async def test_sample_of_table(own_tasks, postgres_server, take_warnings):
+async def test_sample_of_table(postgres_server, take_warnings):
     cells = [
         *list_cells(["create_task", "gather decorated"], ENDS, "session"),
         *list_cells([*TASK_WAYS, *CANCELLING_WAYS], ["raise"], "object"),
@@ -73,32 +61,22 @@ async def test_sample_of_table(own_tasks, postgres_server, take_warnings):
         *(each for late in ASYNC_WRITES for each in list_cells(["shield"], ["caught"], late)),
     ]
     table = Table()
-    async with open_shop(postgres_server, own_tasks=own_tasks, define=table.define):
+    async with open_shop(postgres_server, define=table.define):
         assert await find_wrong_cells(table, cells, take_warnings) == []
 
 
-@both_settings
 @pytest.mark.parametrize("late", long_except(ASYNC_WRITES))
-async def test_table(late, own_tasks, postgres_server, take_warnings):
+async def test_table(late, postgres_server, take_warnings):
     ways = [*TASK_WAYS, *CANCELLING_WAYS, *(THREAD_WAYS if late in SHARED_WRITES else ())]
     table = Table()
-    async with open_shop(postgres_server, own_tasks=own_tasks, define=table.define):
+    async with open_shop(postgres_server, define=table.define):
         assert await find_wrong_cells(table, list_cells(ways, ENDS, late), take_warnings) == []
 
 
-async def test_any_earlier_write_keeps_a_task_in_its_transaction(postgres_server, take_warnings):
-    cells = [Cell("gather", "raise", early, "session") for early in ASYNC_WRITES]
-    cells += [Cell("executor", "raise", early, "session") for early in SHARED_WRITES]
-    table = Table()
-    async with open_shop(postgres_server, own_tasks=False, define=table.define):
-        assert await find_wrong_cells(table, cells, take_warnings) == []
-
-
-@both_settings
 @pytest.mark.parametrize(
     "ends", long_except([("raise", "step retry"), ENDS], ("raise", "step retry"))
 )
-async def test_table_on_mysql(ends, own_tasks, postgres_server, mysql_database, take_warnings):
+async def test_table_on_mysql(ends, postgres_server, mysql_database, take_warnings):
     mysql_database.query("CREATE TABLE note (text text)")
     engine = create_async_engine(mysql_database.engine_url("asyncmy"))
     stock = MySQL("stock", engine, auto_enlist="strict")
@@ -122,22 +100,21 @@ async def test_table_on_mysql(ends, own_tasks, postgres_server, mysql_database, 
         Cell("gather", "raise", "mysql connection", "session"),
     ]
     table = Table()
-    options = {"own_tasks": own_tasks, "others": [stock], "define": table.define}
+    options = {"others": [stock], "define": table.define}
     async with open_shop(postgres_server, **options) as shop:
         shop.write_async |= {"mysql": write, "mysql connection": write_on_connection}
         assert await find_wrong_cells(table, cells, take_warnings, count) == []
     await engine.dispose()
 
 
-@pytest.mark.parametrize("own_tasks", long_except([False, True], False))
 @pytest.mark.parametrize("driver", long_except(["psycopg", "asyncpg"], "psycopg"))
-async def test_table_with_enlisted_objects(driver, own_tasks, postgres_server, take_warnings):
+async def test_table_with_enlisted_objects(driver, postgres_server, take_warnings):
     ways = ["gather", "gather decorated", "executor"]
     cells = [each for kind in KINDS for each in list_cells(ways, ["raise"], kind)]
     cells += list_cells(["create_task"], ["caught", "cancel", "retry", "called"], KINDS[0])
     table = Table()
     async with (
-        open_shop(postgres_server, own_tasks=own_tasks, define=table.define) as shop,
+        open_shop(postgres_server, define=table.define) as shop,
         open_enlisted(shop.raw, shop.urls["raw"], driver) as table.enlisted,
     ):
         assert await find_wrong_cells(table, cells, take_warnings) == []
@@ -150,7 +127,7 @@ async def test_planted_unwatched_object_is_detected(postgres_server, take_warnin
     cells = [Cell("gather", "raise", kind, kind) for kind in KINDS]
     table = Table()
     async with (
-        open_shop(postgres_server, own_tasks=True, define=table.define) as shop,
+        open_shop(postgres_server, define=table.define) as shop,
         open_enlisted(shop.raw, shop.urls["raw"], "psycopg") as table.enlisted,
     ):
         assert len(await find_wrong_cells(table, cells, take_warnings)) == len(cells)
@@ -161,7 +138,7 @@ async def test_enlisted_driver_connection_is_not_guarded(postgres_server, take_w
     other = Cell("gather", "raise", "driver", "session")
     table = Table()
     async with (
-        open_shop(postgres_server, own_tasks=True, define=table.define) as shop,
+        open_shop(postgres_server, define=table.define) as shop,
         open_enlisted(shop.raw, shop.urls["raw"], "psycopg") as table.enlisted,
     ):
         assert await find_wrong_cells(table, [other], take_warnings) == []
@@ -169,8 +146,7 @@ async def test_enlisted_driver_connection_is_not_guarded(postgres_server, take_w
         assert same.get_stored(await shop.count()) == [0, 0, 1]
 
 
-@both_settings
-async def test_owner_reuses_an_object_that_a_task_may_not(own_tasks, postgres_server):
+async def test_owner_reuses_an_object_that_a_task_may_not(postgres_server):
     async def write_twice(write, has_written, has_ended):
         await write("early")
         has_written.set()
@@ -178,7 +154,7 @@ async def test_owner_reuses_an_object_that_a_task_may_not(own_tasks, postgres_se
         await write("late")
 
     async with (
-        open_shop(postgres_server, own_tasks=own_tasks) as shop,
+        open_shop(postgres_server) as shop,
         open_enlisted(shop.raw, shop.urls["raw"], "psycopg") as enlisted,
     ):
         kinds = ("enlisted session", "enlisted connection")
@@ -201,8 +177,7 @@ async def test_owner_reuses_an_object_that_a_task_may_not(own_tasks, postgres_se
         assert await shop.count() == {"owner": 2 * len(kinds)}
 
 
-@both_settings
-async def test_table_in_kafka_handler(own_tasks, postgres_server, broker, topic, take_warnings):
+async def test_table_in_kafka_handler(postgres_server, broker, topic, take_warnings):
     orders = Kafka("orders", broker.bootstrap_servers)
     handled = []
 
@@ -224,17 +199,16 @@ async def test_table_in_kafka_handler(own_tasks, postgres_server, broker, topic,
     table = Table()
     table.deliver = deliver
     cells = list_cells(["gather", "gather decorated"], ["handler"], "session")
-    options = {"own_tasks": own_tasks, "others": [orders], "define": table.define}
+    options = {"others": [orders], "define": table.define}
     async with open_shop(postgres_server, **options) as shop:
         consumer = Consumer(shop.coordinator, orders, topic, secrets.token_hex(4))
         async with running(consumer, handle):
             assert await find_wrong_cells(table, cells, take_warnings, count) == []
 
 
-@pytest.mark.parametrize("rule", ["reject_remaining_work", "record_write"])
-async def test_planted_missing_rule_is_detected(rule, postgres_server, take_warnings, monkeypatch):
-    monkeypatch.setattr(tasks, rule, lambda transaction: None)
+async def test_planted_missing_rule_is_detected(postgres_server, take_warnings, monkeypatch):
+    monkeypatch.setattr(tasks, "reject_remaining_work", lambda transaction: None)
     cells = [Cell("gather", "raise", "saga", "saga"), Cell("gather", "retry", "saga", "saga")]
     table = Table()
-    async with open_shop(postgres_server, own_tasks=False, define=table.define):
+    async with open_shop(postgres_server, define=table.define):
         assert len(await find_wrong_cells(table, cells, take_warnings)) == len(cells)

@@ -21,14 +21,13 @@ from tests.support.servers.postgres import new_database, query
 from tests.support.waiting import PATIENCE
 
 
-@pytest.mark.parametrize("own_tasks", [False, True])
-def test_django_refuses_a_thread_in_a_joined_function(own_tasks, postgres_server):
+def test_django_refuses_threads_after_an_abort(postgres_server):
     url = new_database(postgres_server)
     query(url, "CREATE TABLE note (text text)")
     command = [sys.executable, "-m", "tests.integration.tasks.django_threads", url]
-    subprocess.run(command + ["own_tasks"] * own_tasks, check=True, timeout=PATIENCE)
+    subprocess.run(command, check=True, timeout=PATIENCE)
     stored = [text for (text,) in query(url, "SELECT text FROM note ORDER BY text")]
-    assert stored == (["after"] if own_tasks else ["after", "other"])
+    assert stored == ["after"]
 
 
 async def test_wsgi_service_refuses_a_thread_that_has_written(postgres_server):
@@ -48,7 +47,7 @@ async def test_wsgi_service_refuses_a_thread_that_has_written(postgres_server):
         start_response("422 Unprocessable Content", [])
         return []
 
-    async with open_shop(postgres_server, own_tasks=False) as shop:
+    async with open_shop(postgres_server) as shop:
         service = WSGITransactionMiddleware(app, coordinator=shop.coordinator, secret=SECRET)
         with ThreadPoolExecutor(1) as pool, serving_wsgi(service) as url:
             services = Services("wsgi", [url], secret=SECRET)
