@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 
 import aiohttp
 import httpx
@@ -13,9 +13,10 @@ from fastapi import FastAPI, Request, Response
 from fastapi.responses import RedirectResponse
 from werkzeug import wrappers
 
-from syncpoint import Coordinator
+from syncpoint import Coordinator, TransactionAborted
 from syncpoint.http import Services, TransactionMiddleware, WSGITransactionMiddleware
 from syncpoint.mysql import MySQL
+from syncpoint.participants.http.remote_service import Address
 from tests.support.participants.http.services import SECRET, SETTINGS, serving, serving_wsgi
 from tests.support.participants.mysql.clients import execute
 from tests.support.waiting import PATIENCE
@@ -82,15 +83,42 @@ async def test_forwarded_write_commits_or_fails(
         assert "list this one in Services" in caplog.text
 
 
-async def test_redirect_to_unlisted_url_commits_on_its_own(shop):
+async def test_redirect_to_unlisted_url_aborts_even_if_the_error_is_caught(shop):
     async with serving(shop.payments.app) as unlisted:
         shop.payments.app.post("/moved")(lambda: RedirectResponse(f"{unlisted}/give?amount=30"))
-        with pytest.raises(LookupError):
+        with pytest.raises(TransactionAborted, match="redirected with status 307"):
             async with shop.coordinator.transaction():
                 await shop.take()
-                await shop.client.post("/moved", follow_redirects=True)
-                raise LookupError
-    assert await shop.settled() == (100, 130)
+                with suppress(TransactionAborted):
+                    await shop.client.post("/moved", follow_redirects=True)
+    assert await shop.settled() == (100, 100)
+
+
+async def test_redirect_by_a_proxy_is_not_followed_to_unlisted_url(shop):
+    async def proxy(scope, receive, send):
+        is_moved = scope["path"] == "/v1/give"
+        app = RedirectResponse(f"{url}/v1/../give?amount=30") if is_moved else shop.payments.app
+        await app(scope, receive, send)
+
+    async with serving(proxy) as url:
+        shop.services._urls = (Address.parse(f"{url}/v1"),)
+        with pytest.raises(TransactionAborted, match=f"redirected with status 307 to {url}/give"):
+            async with shop.coordinator.transaction():
+                await shop.client.post(f"{url}/v1/give", follow_redirects=True)
+    assert await shop.settled() == (100, 100)
+
+
+@pytest.mark.parametrize("status", [302, 303])
+async def test_redirect_to_a_payment_page_commits(shop, status):
+    @shop.payments.app.post("/checkout")
+    async def checkout():
+        await shop.payments.give(30)
+        return RedirectResponse("https://pay.example/page", status)
+
+    async with shop.coordinator.transaction():
+        await shop.take()
+        assert (await shop.client.post("/checkout")).status_code == status
+    assert await shop.settled() == (70, 130)
 
 
 async def test_mysql_reader_releases_locks_with_its_response(log, mysql_database):

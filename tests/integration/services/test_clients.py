@@ -27,6 +27,7 @@ from tests.support.marks import long
 from tests.support.participants.http.lossy_proxy import lossy_proxy
 from tests.support.participants.http.services import SECRET, SETTINGS, Shop, serving
 from tests.support.proxy import Fault, Proxy
+from tests.support.servers.postgres import query
 
 CLIENTS = ["requests", "aiohttp", long("httpx"), long("httpx-sync")]
 CLIENT_ERRORS = (httpx.HTTPError, requests.RequestException, aiohttp.ClientError)
@@ -148,12 +149,43 @@ async def test_redirect_carries_headers_only_to_services(shop: Shop, client: str
         await Response(status_code=307, headers={"Location": shop.url + GIVE})(scope, receive, send)
 
     async with serving(other) as url:
-        shop.payments.app.post("/away")(lambda: Response(None, 307, {"Location": url}))
+        shop.payments.app.get("/give")(shop.payments.coordinator.transactional(shop.payments.give))
+        shop.payments.app.post("/away")(lambda: Response(None, 303, {"Location": url}))
         shop.payments.app.post("/moved")(lambda: Response(None, 307, {"Location": "/away"}))
         assert await transfer(shop, client, "/moved") == [200]
     assert seen == [[]]
     assert shop.payments.asked == ["/moved", "/away", "/give", "/.syncpoint"]
     assert await shop.settled() == (70, 130)
+
+
+@pytest.mark.parametrize("client", ["requests", "aiohttp", "httpx", "httpx-sync"])
+async def test_redirect_to_unlisted_url_aborts_if_a_write_would_follow(
+    shop: Shop, client: str
+) -> None:
+    methods = []
+
+    async def unlisted(scope: Any, receive: Any, send: Any) -> None:
+        methods.append(scope["method"])
+        await Response()(scope, receive, send)
+
+    repeated = [("POST", 307), ("POST", 308), ("PUT", 301), ("DELETE", 307)]
+    harmless = [("POST", 301), ("POST", 302), ("POST", 303), ("PUT", 303), ("GET", 307)]
+    (repeated if client == "aiohttp" else harmless).append(("PUT", 302))
+    async with serving(unlisted) as url:
+
+        @shop.payments.app.api_route("/moved", methods=["GET", "POST", "PUT", "DELETE"])
+        async def moved(status: int) -> Response:
+            return Response(None, status, {"Location": f"{url}/v2?token=hidden"})
+
+        for method, status in repeated:
+            with pytest.raises(TransactionAborted, match=f"to {url}/v2, .* add that URL") as raised:
+                await transfer(shop, client, f"/moved?status={status}", method=method)
+            assert not raised.value.retryable
+        assert (methods, await shop.settled()) == ([], (100, 100))
+        for method, status in harmless:
+            assert await transfer(shop, client, f"/moved?status={status}", method=method) == [200]
+            query(shop.databases[0], "UPDATE account SET balance = 100")
+    assert methods == ["GET"] * len(harmless)
 
 
 @pytest.mark.parametrize("client", ["requests", "aiohttp"])
