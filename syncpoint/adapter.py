@@ -82,6 +82,7 @@ from syncpoint.coordinator.transaction.context import (
     reject_left_out,
     require_running,
 )
+from syncpoint.coordinator.transaction.remote import get_call_tables
 from syncpoint.coordinator.transaction.unawaited import EnlistmentHandle
 from syncpoint.coordinator.urls.sources import URLSource, read_url
 
@@ -146,6 +147,7 @@ __all__ = [
 # For the built-in adapters; these are not public.
 _Connector = Connector
 _current_reader = current_reader
+_get_call_tables = get_call_tables
 _reject_left_out = reject_left_out
 _require_transaction_for_read = require_running
 _run_background_job = run_background_job

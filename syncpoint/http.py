@@ -10,6 +10,12 @@ from syncpoint.participants.http import (
     Services,
     TransactionMiddleware,
     WSGITransactionMiddleware,
+    declare_calls_independent,
 )
 
-__all__ = ["Services", "TransactionMiddleware", "WSGITransactionMiddleware"]
+__all__ = [
+    "Services",
+    "TransactionMiddleware",
+    "WSGITransactionMiddleware",
+    "declare_calls_independent",
+]

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import cached_property
 
 from ..errors import OutcomeUnknown
+from .stale_reads import CallHistory
 
 
 class ServiceCalls:
@@ -21,6 +23,11 @@ class ServiceCalls:
         """Run after the body, to find out whether a service has worked outside the transaction."""
         self.unknown_outcomes: dict[str, OutcomeUnknown] = {}
         """An error for each call for which that could not be ruled out."""
+
+    @cached_property
+    def history(self) -> CallHistory:
+        """The tables that the calls have used."""
+        return CallHistory()
 
     async def check_outside_work(self) -> OutcomeUnknown | None:
         """Return the error to raise if some work may persist regardless of the decision."""

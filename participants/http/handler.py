@@ -174,6 +174,7 @@ class CallHandler:
         )
         transaction.bind_to_step(call.shortened_by)
         transaction.is_forwarded = call.forwarded
+        transaction.tables.follows_call = call.follows_call
         self._running[call.call] = transaction_id, transaction
         return transaction, call.call
 
@@ -251,6 +252,10 @@ class CallHandler:
         if unclaimed is None:  # the lock may have belonged to a lost call
             votes = msgspec.structs.replace(votes, retryable=True)
         message = _votes_message(call, votes, cycle, unclaimed or (), outside=unknown is not None)
+        if cycle is None and unknown is None:  # those reasons take priority, and fill the header
+            reads = transaction.tables.summarize_reads()
+            writes = {} if votes.refusal else transaction.tables.writes.summarize()
+            message = msgspec.structs.replace(message, reads=reads, writes=writes)
         if transaction.is_forwarded and votes.branches:
             message = msgspec.structs.replace(message, status=status)
         return self._signer.sign(message)

@@ -73,6 +73,8 @@ class CallMessage(msgspec.Struct, frozen=True, omit_defaults=True):
     shortened_by: float = 0.0
     forwarded: bool = False
     """True in the copy that a called application sees. Releases up to 0.7.0 ignore this field."""
+    follows_call: bool = False
+    """See `CallTables.follows_call`. Release 0.9.0 ignores this field."""
 
 
 class WireBranch(msgspec.Struct, frozen=True, array_like=True):
@@ -112,6 +114,9 @@ class VotesMessage(msgspec.Struct, frozen=True, omit_defaults=True):
     """The branches to commit after the others. Releases up to 0.7.0 ignore this field."""
     status: int = 0
     """The endpoint's status, if `CallHandler.choose_status` replaces it with 500."""
+    reads: dict[str, list[str]] = {}
+    writes: dict[str, list[str]] = {}
+    """The call's tables; see `stale_reads`. Release 0.9.0 neither sends nor compares them."""
 
 
 class SecondPhaseRequest(msgspec.Struct, frozen=True, omit_defaults=True):

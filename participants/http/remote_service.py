@@ -29,7 +29,12 @@ from syncpoint.coordinator.errors import OutcomeUnknown, TransactionAborted, Tra
 from syncpoint.coordinator.model import FINISHED, Branch, BranchOutcome, BranchOutcomeKind
 from syncpoint.coordinator.participant import BranchActivity
 from syncpoint.coordinator.runtime.temporary_errors import FaultKind, record_fault
-from syncpoint.coordinator.transaction.remote import adopt_deadlock, enlist_votes
+from syncpoint.coordinator.transaction.remote import (
+    adopt_deadlock,
+    enlist_votes,
+    register_call,
+    reject_stale_read,
+)
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
 from .connection_pool import HTTPConnectionPool
@@ -47,10 +52,10 @@ from .messages import (
     VotesMessage,
     WireBranch,
 )
+from .redirects import SAFE_METHODS
 
 SECOND_PHASE_TIMEOUT = 10.0
 CALL_QUERY_TIMEOUT = 2.0
-_SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 _TIMEOUTS = dict.fromkeys(("connect", "read", "write"), SECOND_PHASE_TIMEOUT)
 _NO_RESPONSE = (httpcore.NetworkError, httpcore.ProtocolError, httpcore.TimeoutException, OSError)
@@ -112,17 +117,23 @@ class RemoteService:
         row locks that this one needs.
         """
         transaction.calls.has_called = True
+        call = secrets.token_hex(8)
+        follows_call = register_call(transaction, call, str(url))  # before a wait reorders calls
         if self._lost_calls:
             abandoned = tuple(self._lost_calls)
             with suppress(TransactionError):  # the call itself will show if the service is up
                 await self._post(SecondPhaseRequest(self._log, self._id, given_up=abandoned))
                 self._lost_calls.difference_update(abandoned)
         seconds = transaction.deadline - asyncio.get_running_loop().time()
-        call = secrets.token_hex(8)
         self._pending_calls[call] = str(url)
         shortened_by = transaction.shortened_by
         return CallMessage(
-            self._log, self._id, call, max(seconds, 0.0) + shortened_by, shortened_by
+            self._log,
+            self._id,
+            call,
+            max(seconds, 0.0) + shortened_by,
+            shortened_by,
+            follows_call=follows_call,
         )
 
     def record_lost_call(
@@ -132,7 +143,7 @@ class RemoteService:
         self._pending_calls.pop(call.call, None)
         self._lost_calls.add(call.call)
         self._has_lost_response = True
-        if method not in _SAFE_METHODS:
+        if method not in SAFE_METHODS:
             transaction.calls.outside_work_checks.append(
                 partial(self._check_lost_call, transaction, call, was_sent)
             )
@@ -170,11 +181,12 @@ class RemoteService:
 
         Raises `TransactionError` if the commit or rollback started before the response arrived,
         `OutcomeUnknown` if the service may have worked outside the transaction, and
-        `TransactionAborted` if the service aborted it to end a deadlock.
+        `TransactionAborted` if the service aborted it to end a deadlock, or a call has read a table
+        that an earlier one wrote.
         """
         self._pending_calls.pop(call.call, None)
         may_be_outside = (
-            method not in _SAFE_METHODS
+            method not in SAFE_METHODS
             and VOTES_HEADER not in headers
             and REFUSED_HEADER not in headers
         )
@@ -204,6 +216,8 @@ class RemoteService:
                 raise adopt_deadlock(
                     transaction, votes.cycle, reason, votes.unclaimed, retryable=retryable
                 )
+            # First, because the missed write may have caused the refusal.
+            reject_stale_read(transaction, call.call, votes.reads, votes.writes)
             cause = TransactionAborted(reason, transaction_id=self._id, retryable=votes.retryable)
             transaction.doom(cause)
             if votes.outside:
@@ -215,6 +229,7 @@ class RemoteService:
         branches = [wire_branch.branch for wire_branch in votes.branches]
         if branches:
             enlist_votes(transaction, branches, self, votes.last)
+        reject_stale_read(transaction, call.call, votes.reads, votes.writes)
 
     def _record_unknown_outcome(
         self, transaction: RunningTransaction, call: CallMessage, problem: str

@@ -38,6 +38,7 @@ from syncpoint.adapter import (
     Vote,
     VoteKind,
     Xid,
+    _get_call_tables,
 )
 
 from ..orm import is_retryable
@@ -57,6 +58,7 @@ from .errors import (
 from .recovery import BranchRecovery
 from .sql import format_lock_name, format_one_phase_lock_name, format_xa_id, select_on_primary
 from .statements import is_rollback_to_savepoint, may_change_session
+from .table_names import find_tables
 
 READ_ONLY_TOKEN = b"read-only"
 POLL_SECONDS = 0.2
@@ -123,6 +125,7 @@ class MySQLBranch:
         self.counters_query = _READ_COUNTERS if database.is_mariadb else _READ_MYSQL_COUNTERS
         self._database = database
         self._recovery = recovery
+        self._call_tables = _get_call_tables(transaction)
         self._xa_id = format_xa_id(xid, database.schema)
         self._xa_start = f"XA START {self._xa_id}"
         self._get_lock = f"GET_LOCK({format_lock_name(xid)}, 0)"
@@ -327,6 +330,17 @@ class MySQLBranch:
             self._is_describing = statement.startswith("DESCRIBE ")
             if self._is_pooled or self.is_provided:
                 self._has_changed_session |= may_change_session(statement)
+            if self._call_tables is not None:
+                self._note_tables(statement)
+
+    def _note_tables(self, statement: str) -> None:
+        """Note the tables that a called service uses, for its caller to compare."""
+        assert self._call_tables is not None
+        schema = self._database.schema.lower()
+        reads, writes = find_tables(statement)
+        for tables, names in ((self._call_tables.reads, reads), (self._call_tables.writes, writes)):
+            qualified = (name if "." in name else f"{schema}.{name}" for name in names)
+            tables.add(f"mysql:{self._database.identity}", qualified)
 
     def note_error(self, error: BaseException) -> None:
         """Record the failure of an application's statement, unless it was never sent.

@@ -418,6 +418,8 @@ class PostgresResourceManager:
     ) -> PostgresBranch:
         kind = ManagedSyncConnection if transaction.blocking else ManagedAsyncConnection
         entry.branch = branch = PostgresBranch(self.pool, context, kind, self._checker)
+        if isinstance(transaction, CalleeTransaction):
+            branch.report_tables(transaction.tables)
         self.pool.expects_traffic = True
         self.completion_pool.expects_traffic = True
         self.branches[context.xid.branch] = branch

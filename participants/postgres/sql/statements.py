@@ -385,6 +385,7 @@ class PrecommitState(msgspec.Struct, frozen=True):
         has_foreign_writes: The branch has written to a foreign table.
         has_cursors: WITH HOLD cursors are open.
         is_same_server: False if a pooler has changed servers since the last identification.
+        tables: In a called service, the value for `table_locks.parse`.
     """
 
     canary: str
@@ -396,10 +397,12 @@ class PrecommitState(msgspec.Struct, frozen=True):
     has_foreign_writes: bool = False
     has_cursors: bool = False
     is_same_server: bool = True
+    tables: str | None = None
 
     @classmethod
-    def from_reply(cls, reply: PostgresReply) -> PrecommitState:
-        row = reply.rows[0]
+    def from_reply(cls, reply: PostgresReply, *, has_tables: bool = False) -> PrecommitState:
+        """Parse the reply to a check, whose last column lists the tables if `has_tables`."""
+        row = reply.rows[0][:-1] if has_tables else reply.rows[0]
         canary, xid8, synchronous, login_role, xmax, servers, foreign_writes, cursors, *same = row
         return cls(
             canary=canary or "",
@@ -411,6 +414,7 @@ class PrecommitState(msgspec.Struct, frozen=True):
             has_foreign_writes=foreign_writes == "t",
             has_cursors=cursors == "t",
             is_same_server=same in ([], ["t"]),
+            tables=reply.rows[0][-1] if has_tables else None,
         )
 
     @classmethod
@@ -565,10 +569,13 @@ def leave_role(login_role: bytes, server_info: PostgresServerInfo) -> bytes:
     return login_role if server_info.version >= 180000 else _LEAVE_ROLE % (login_role, login_role)
 
 
-def check_and_prepare(xid: Xid, login_role: bytes) -> bytes:
-    """Build the check and PREPARE of a known writer. The reply has the canary and the xid."""
+def check_and_prepare(xid: Xid, columns: str, login_role: bytes) -> bytes:
+    """Build the check and PREPARE of a known writer. The reply has the canary and the xid.
+
+    `columns` adds to that row, and is empty or begins with a comma.
+    """
     return (
-        f"{_WRITER_CHECK}; {login_role.decode()}; {_REPLICATE_AND_WARN}; "
+        f"{_WRITER_CHECK}{columns}; {login_role.decode()}; {_REPLICATE_AND_WARN}; "
         f"PREPARE TRANSACTION '{format_gid(xid)}'"
     ).encode()
 

@@ -34,13 +34,14 @@ from syncpoint.coordinator.model import (
 )
 from syncpoint.coordinator.participant import CommitInDoubt, SendRequest
 from syncpoint.coordinator.runtime.scheduling import Mutex, get_deadline_timer
+from syncpoint.coordinator.transaction.stale_reads import CallTables
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
 from ..connection.driver_session import AnySession, CommitGuard, DriverSession
 from ..connection.server_connection import RESPONSE_TIMEOUT, ServerConnection
 from ..managed.base import BranchContext
 from ..managed.external import AnyManagedConnection
-from ..sql import statements, time_limits, unpreparable
+from ..sql import statements, table_locks, time_limits, unpreparable
 from ..sql.responses import (
     DatabaseUnavailable,
     PostgresReply,
@@ -74,6 +75,10 @@ class PostgresBranch:
     The protocol needs only `_connection`. The fast path and the other savings use `_libpq`, which
     is the same object on psycopg and has no session on other drivers.
     """
+
+    _tables: CallTables | None = None
+    _table_column = ""
+    """In a called service, adds the branch's tables to the row of the query before its vote."""
 
     def __init__(
         self,
@@ -159,6 +164,29 @@ class PostgresBranch:
         finally:
             if session.found_dead:
                 self._connection = self._libpq
+
+    def report_tables(self, tables: CallTables) -> None:
+        """Make the branch of a called service note the tables that it has used, when it ends."""
+        self._tables = tables
+        listed = table_locks.READS_AND_WRITES if tables.follows_call else table_locks.WRITES
+        self._table_column = f", {listed}"
+        tables.readers.append(self._read_tables)
+
+    async def _read_tables(self) -> None:
+        """Invalidate the user's connection, and note the tables unless a statement has failed."""
+        async with self.lock:
+            if self._connection.end() and (session := self._connection.session) is not None:
+                reply = await session.execute(f"SELECT {table_locks.READS_AND_WRITES}".encode())
+                if reply.succeeded:
+                    self._note_tables(reply.rows[0][0], session.server_info)
+
+    def _note_tables(self, value: str | None, server_info: PostgresServerInfo) -> None:
+        if self._tables is not None:
+            # Only the incarnation tells apart the servers that were made from one backup.
+            database = f"{server_info.identity}:{server_info.incarnation}"
+            reads, writes = table_locks.parse(value)
+            self._tables.reads.add(database, reads)
+            self._tables.writes.add(database, writes)
 
     def _find_expected_log(self, session: AnySession) -> LogLocation | None:
         """Return the decision log that the branch can probably write to, if any."""
@@ -354,7 +382,7 @@ class PostgresBranch:
         def prepare(role: bytes) -> Awaitable[PostgresReply | None]:
             text = b"; ".join((role, statements.REPLICATE, statements.prepare(self.xid)))
             canary = statements.has_canary(self.xid)
-            return session.prepare_writer(text, canary, self._commit_timeout)
+            return session.prepare_writer(text, canary, self._table_column, self._commit_timeout)
 
         # The xid arrives only with the reply. Until then, the backend identifies the PREPARE.
         self.in_doubt = info
@@ -739,7 +767,7 @@ class PostgresBranch:
         def send(on_vote: VoteCallback) -> None:
             self.in_doubt = session.server_info
             on_reply = partial(self._on_prepare_reply, session, partial(deliver, on_vote))
-            build = partial(statements.check_and_prepare, self.xid)
+            build = partial(statements.check_and_prepare, self.xid, self._table_column)
             self._send_as_login_role(session, build, on_reply)
 
         return send
@@ -806,6 +834,8 @@ class PostgresBranch:
             # The rollback that follows removes the prepared branch.
             votes.log_rejection(self._name, self.xid, votes.RAW_COMMIT)
             return Vote(VoteKind.ABORTED, reason=votes.raw_commit_reason(self._name))
+        if self._table_column and state is None:
+            self._note_tables(reply.rows[0][2], server_info)
         return Vote(VoteKind.PREPARED, votes.encode_token(int(xid8 or 0), server_info))
 
     async def commit(self) -> BranchOutcome:
@@ -909,11 +939,11 @@ class PostgresBranch:
     ) -> PrecommitState:
         """Run the SQL `first`, then make the branch ready to commit, or raise `BranchRejected`."""
         try:
-            return await self._checker.check(
+            state = await self._checker.check(
                 session,
                 self._context,
                 b"" if keeps_role else self._leave_role(session),
-                is_called=self._is_called,
+                table_column=self._table_column,
                 timeout=self._commit_timeout,
                 first=first,
                 expects_prepare=expects_prepare,
@@ -921,6 +951,9 @@ class PostgresBranch:
             )
         except votes.BranchRejected as rejection:
             raise self._connection.explain(rejection) from None
+        if state.tables:
+            self._note_tables(state.tables, session.server_info)
+        return state
 
 
 def _close_if_unusable(session: AnySession, reply: PostgresReply) -> None:

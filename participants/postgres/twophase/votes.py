@@ -3,7 +3,7 @@
 `branch` runs this pre-commit check, which reads a branch's state and readies it for PREPARE or
 COMMIT. If the database has foreign tables, the branch's locks are read too, because nothing else
 reveals writes to other databases. They are also read in a service that was called within another
-service's transaction (`is_called`). Otherwise that query is skipped: it costs more than all the
+service's transaction. Otherwise that query is skipped: it costs more than all the
 rest.
 
 A lock on a foreign table that is stronger than a reader's makes the branch a writer, which PREPARE
@@ -118,7 +118,7 @@ class PrecommitChecker:
         context: BranchContext,
         login_role: bytes,
         *,
-        is_called: bool,
+        table_column: str,
         timeout: float,
         first: bytes = b"",
         expects_prepare: bool = False,
@@ -128,6 +128,7 @@ class PrecommitChecker:
 
         Afterwards the commit will wait for synchronous standbys. The SQL `login_role`, if given,
         restores the login role. `timeout` limits deferred work such as triggers, in seconds.
+        `table_column` is given only in a called service; its value becomes `tables`.
 
         With `expects_prepare`, the state of a branch that has an xid may omit foreign tables and
         cursors, so it must not be used for a one-phase commit. With `is_one_phase`, the state may
@@ -139,7 +140,7 @@ class PrecommitChecker:
         state = await self._read_state(
             session,
             seconds,
-            is_called=is_called,
+            table_column=table_column,
             expects_prepare=expects_prepare,
             is_one_phase=is_one_phase,
         )
@@ -171,12 +172,12 @@ class PrecommitChecker:
         session: AnySession,
         seconds: float,
         *,
-        is_called: bool,
+        table_column: str,
         expects_prepare: bool,
         is_one_phase: bool,
     ) -> PrecommitState:
         """Run the cheapest query that may suffice, and then the next one until one does."""
-        if not is_called and not self._has_foreign_tables:
+        if not table_column and not self._has_foreign_tables:
             if expects_prepare:
                 state = await self._query_state(session, statements.BRIEF_PRECOMMIT_CHECK, seconds)
                 if state.xid8 is not None:
@@ -186,18 +187,21 @@ class PrecommitChecker:
             if state.foreign_servers is not None:
                 return state
             self._has_foreign_tables = True
-        return await self._query_state(session, statements.PRECOMMIT_CHECK_WITH_LOCKS, seconds)
+        query = statements.PRECOMMIT_CHECK_WITH_LOCKS
+        return await self._query_state(session, query, seconds, table_column)
 
     async def _query_state(
-        self, session: AnySession, query: bytes, seconds: float
+        self, session: AnySession, query: bytes, seconds: float, table_column: str = ""
     ) -> PrecommitState:
         statement = statements.precommit_check(query, session.server_info)
+        if table_column:
+            statement = b"SELECT *%b FROM (%b) AS checked" % (table_column.encode(), statement)
         reply = await session.execute(statement, seconds)
         if not reply.succeeded:
             raise reject_failed_check(self._name, reply)
         if query is statements.ONE_PHASE_CHECK:
             return PrecommitState.from_one_phase_reply(reply)
-        return PrecommitState.from_reply(reply)
+        return PrecommitState.from_reply(reply, has_tables=bool(table_column))
 
 
 class BranchRejected(Exception):

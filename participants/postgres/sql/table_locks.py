@@ -1,0 +1,45 @@
+"""SQL that finds the tables which a called service's branch has used, from its relation locks.
+
+See `coordinator.transaction.stale_reads`. The locks also show the work of views, functions and
+immediate triggers, but not that of a savepoint that was rolled back. A partition counts as its root
+table. Locks on the root itself are ignored, because an INSERT into a partition can take one too.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+# Oids below 16384 belong to the system's catalogs.
+_LIST_TABLES = """(
+WITH held AS (
+    SELECT relation, mode, coalesce(pg_partition_root(relation)::oid, relation) AS root
+    FROM pg_catalog.pg_locks
+    WHERE pid = pg_backend_pid() AND locktype = 'relation' AND relation >= 16384)
+SELECT json_agg(json_build_array(
+    mode = 'RowExclusiveLock',
+    (pg_identify_object('pg_catalog.pg_class'::regclass, root, 0)).identity
+))::text
+FROM held AS own
+WHERE (SELECT relkind FROM pg_catalog.pg_class WHERE oid = relation) = 'r' AND ({}))"""
+
+_IS_WRITE = "mode = 'RowExclusiveLock'"
+
+# The check of a foreign key takes the same lock as SELECT FOR UPDATE. It is no stale read: it fails
+# on a parent that an earlier call has inserted, and waits for the calls that hold the parent's row.
+_IS_READ = """mode = 'AccessShareLock' OR mode = 'RowShareLock' AND NOT EXISTS (
+    SELECT FROM pg_catalog.pg_constraint, held AS written
+    WHERE contype = 'f' AND written.mode = 'RowExclusiveLock' AND (
+        conrelid IN (written.relation, written.root) AND confrelid IN (own.relation, own.root)
+        OR confrelid IN (written.relation, written.root) AND conrelid IN (own.relation, own.root)
+            AND pg_stat_get_xact_tuples_deleted(written.relation) > 0))"""
+
+WRITES = _LIST_TABLES.format(_IS_WRITE)
+"""An expression for `parse`, which lists only the written tables."""
+READS_AND_WRITES = _LIST_TABLES.format(f"{_IS_WRITE} OR {_IS_READ}")
+
+
+def parse(value: str | None) -> tuple[list[str], list[str]]:
+    """Return the qualified names of the tables that were read, and of those that were written."""
+    locks = msgspec.json.decode(value or "[]", type=list[tuple[bool, str]])
+    reads = [name for is_write, name in locks if not is_write]
+    return reads, [name for is_write, name in locks if is_write]

@@ -1,0 +1,388 @@
+"""A call that reads a table which an earlier call has written aborts its transaction."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+
+import flask
+import httpx
+import pytest
+from fastapi import FastAPI, HTTPException
+from sqlalchemy import create_engine, text
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+
+from syncpoint import Coordinator, TransactionAborted
+from syncpoint.http import (
+    Services,
+    TransactionMiddleware,
+    WSGITransactionMiddleware,
+    declare_calls_independent,
+)
+from syncpoint.mysql import MySQL
+from syncpoint.participants.http.messages import VOTES_HEADER
+from syncpoint.postgres import PostgreSQL
+from tests.support.participants.http.services import SECRET, LossyTransport, serving, serving_wsgi
+from tests.support.participants.mysql.clients import execute
+from tests.support.participants.postgres.orm import sqlalchemy_url
+from tests.support.servers.pgbouncer import Pgbouncer
+from tests.support.servers.postgres import gids, new_database, query
+from tests.support.waiting import PATIENCE, until
+
+SCHEMA = """
+CREATE SCHEMA tenant;
+CREATE TABLE customer (id int PRIMARY KEY, total int DEFAULT 0);
+INSERT INTO customer VALUES (1), (2), (3), (4);
+CREATE TABLE charge (id serial PRIMARY KEY, customer int REFERENCES customer, amount int);
+CREATE INDEX ON charge (customer);
+CREATE VIEW spent AS SELECT sum(amount) FROM charge;
+CREATE TABLE event (id int PRIMARY KEY) PARTITION BY RANGE (id);
+CREATE TABLE event_low PARTITION OF event FOR VALUES FROM (0) TO (10);
+CREATE TABLE event_rest PARTITION OF event DEFAULT;
+CREATE TABLE remark (event int REFERENCES event);
+CREATE TABLE audited (id int);
+CREATE FUNCTION tenant.audit() RETURNS trigger LANGUAGE plpgsql AS
+    'BEGIN INSERT INTO charge (amount) VALUES (1); RETURN NEW; END';
+CREATE TRIGGER audit BEFORE INSERT ON audited FOR EACH ROW EXECUTE FUNCTION tenant.audit();
+CREATE TABLE syncpoint_example (id int);
+CREATE TABLE tenant.charge (amount int);
+"""
+INSERT = "INSERT INTO charge (amount) VALUES (80)"
+SUM = "SELECT sum(amount) FROM charge"
+REFUSAL = "read table public.charge, .* in one call, or call .*declare_calls_independent"
+
+STALE = {
+    "query": ("charge", [INSERT], [SUM]),
+    "query and write": ("charge", [SUM, INSERT], [SUM, INSERT]),
+    "locking query": ("charge", [INSERT], ["SELECT * FROM charge FOR UPDATE", INSERT]),
+    "locking query of children": (
+        "charge",
+        [INSERT],
+        ["SELECT * FROM charge FOR UPDATE", "UPDATE customer SET total = 1 WHERE id = 1"],
+    ),
+    "subquery": ("charge", [INSERT], [f"UPDATE customer SET total = ({SUM}) WHERE id = 1"]),
+    "view": ("charge", [INSERT], ["SELECT * FROM spent"]),
+    "trigger": ("charge", ["INSERT INTO audited VALUES (1)"], [SUM]),
+    "partition": ("event", ["INSERT INTO event VALUES (1)"], ["SELECT * FROM event_low"]),
+    "partition's root": ("event", ["INSERT INTO event_low VALUES (1)"], ["SELECT * FROM event"]),
+}
+LOOPS = {
+    "insert": ["INSERT INTO charge (customer) VALUES (1) RETURNING id"],
+    "update": ["UPDATE customer SET total = total + 1 WHERE id = {n} RETURNING total"],
+    "upsert": ["INSERT INTO customer VALUES ({n}) ON CONFLICT (id) DO UPDATE SET total = 1"],
+    "parent and child": [
+        "INSERT INTO customer VALUES (1{n})",
+        "INSERT INTO charge (customer) VALUES (1{n})",
+    ],
+    "deleted parent": [
+        "DELETE FROM charge WHERE customer = 1{n}",
+        "DELETE FROM customer WHERE id = 1{n}",
+    ],
+    "other table": ["SELECT * FROM customer", INSERT],
+    "other schema": ["SELECT * FROM tenant.charge", INSERT],
+    "sequence": ["SELECT nextval('charge_id_seq'), last_value FROM charge_id_seq"],
+    "trigger": ["INSERT INTO audited VALUES (1)"],
+    "partition": ["INSERT INTO event_low VALUES ({n})", "INSERT INTO event_rest VALUES (2{n})"],
+    "partition's root": ["INSERT INTO event VALUES (1{n})", "INSERT INTO remark VALUES (1{n})"],
+    "undone write": ["SAVEPOINT a", INSERT, "ROLLBACK TO a", SUM],
+    "own table": ["SELECT * FROM syncpoint_example", "INSERT INTO syncpoint_example VALUES (1)"],
+}
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Charge(Base):
+    __tablename__ = "charge"
+
+    id: Mapped[int] = mapped_column(primary_key=True)
+    amount: Mapped[int]
+
+
+class Cluster:
+    """Starts services that run the statements of a request, and a caller for them."""
+
+    def __init__(self, log, stack):
+        self.log = log
+        self.stack = stack
+        self.wire = LossyTransport()
+        self.held = asyncio.Event()
+        """Requests with `hold` wait for it before their first statement."""
+
+    async def open(self, *participants):
+        coordinator = Coordinator(self.log, cluster="shop", participants=participants)
+        return await self.stack.enter_async_context(coordinator)
+
+    async def serve(self, participant, run=None):
+        """Start a process of a service, whose `run` executes a request's statements."""
+        coordinator = await self.open(participant)
+        app = FastAPI()
+        app.add_middleware(TransactionMiddleware, coordinator=coordinator, secret=SECRET)
+
+        @app.post("/")
+        @coordinator.transactional(propagation="mandatory")
+        async def endpoint(
+            statements: list[str], status: int = 200, independent: bool = False, hold: bool = False
+        ):
+            if independent:
+                declare_calls_independent()
+            if hold:
+                await self.held.wait()
+            if run is not None:
+                await run(statements)
+            else:
+                for statement in statements:
+                    await (await participant.connection()).execute(statement)
+            if status != 200:
+                raise HTTPException(status)
+
+        return await self.stack.enter_async_context(serving(app))
+
+    async def serve_relay(self, url):
+        """Start a service that passes each request on to `url`."""
+        services = Services("downstream", url, secret=SECRET)
+        client = httpx.AsyncClient(transport=services.transport(), timeout=PATIENCE)
+        await self.stack.enter_async_context(client)
+
+        async def relay(statements):
+            await client.post(url, json=statements)
+
+        return await self.serve(services, relay)
+
+    async def connect(self, *urls):
+        self.url = urls[0]
+        services = Services("services", urls, secret=SECRET)
+        self.caller = await self.open(services)
+        client = httpx.AsyncClient(transport=services.transport(self.wire), timeout=PATIENCE)
+        self.client = await self.stack.enter_async_context(client)
+
+    async def call(self, *statements, url=None, **params):
+        return await self.client.post(url or self.url, json=statements, params=params)
+
+    @asynccontextmanager
+    async def refused(self, message=REFUSAL):
+        """Run a transaction that must abort, although its body ignores the call's error."""
+        with pytest.raises(TransactionAborted, match=message) as raised:
+            async with self.caller.transaction():
+                with suppress(TransactionAborted):
+                    yield
+        assert not raised.value.retryable
+
+
+@pytest.fixture
+async def cluster(tmp_path):
+    async with AsyncExitStack() as stack:
+        yield Cluster(f"sqlite:///{tmp_path / 'syncpoint.db'}", stack)
+
+
+@pytest.fixture
+def ledger(postgres_server):
+    database = new_database(postgres_server.start())
+    query(database, SCHEMA)
+    return database
+
+
+@pytest.fixture
+async def service(cluster, ledger):
+    await cluster.connect(await cluster.serve(PostgreSQL("ledger", ledger)))
+    return cluster
+
+
+async def count_charges(database):
+    await until(lambda: not gids(database))
+    return query(database, "SELECT count(*) FROM charge")[0][0]
+
+
+@pytest.mark.parametrize("route", ["direct", "pgbouncer"])
+async def test_stale_read_aborts_and_loops_of_writes_commit(cluster, ledger, route, subtests):
+    url = ledger
+    if route == "pgbouncer":
+        pooler = Pgbouncer([ledger], {"pool_mode": "transaction"})
+        cluster.stack.callback(pooler.close)
+        url = pooler.start().urls[0]
+    await cluster.connect(await cluster.serve(PostgreSQL("ledger", url)))
+    for name, (table, first, second) in STALE.items():
+        with subtests.test(name):
+            async with cluster.refused(f"read table public.{table}, "):
+                (await cluster.call(*first)).raise_for_status()
+                await cluster.call(*second)
+            assert await count_charges(ledger) == 0
+    for name, statements in LOOPS.items():
+        with subtests.test(name):
+            async with cluster.caller.transaction():
+                for n in (1, 2, 3):
+                    response = await cluster.call(*(each.format(n=n) for each in statements))
+                    response.raise_for_status()
+
+
+async def test_stale_read_explains_an_error_status(service, ledger):
+    async with service.refused():
+        await service.call(INSERT)
+        await service.call(SUM, status=404)
+    assert await count_charges(ledger) == 0
+
+
+async def test_stale_read_is_not_retried(service):
+    attempts = []
+
+    @service.caller.transactional(attempts=3)
+    async def place():
+        attempts.append(await service.call(INSERT))
+        await service.call(SUM)
+
+    with pytest.raises(TransactionAborted, match=REFUSAL):
+        await place()
+    assert len(attempts) == 1
+
+
+async def test_read_before_the_write_commits(service, ledger):
+    async with service.caller.transaction():
+        await service.call("SELECT 1")
+        await service.call(SUM)
+        await service.call(SUM, INSERT)
+    assert await count_charges(ledger) == 1
+
+
+async def test_declaration_covers_only_the_reads_of_its_call(service, ledger):
+    async with service.refused():
+        await service.call(INSERT, independent=True)
+        await service.call(SUM)
+    async with service.caller.transaction():
+        await service.call(INSERT)
+        await service.call(SUM, INSERT, independent=True)
+    assert await count_charges(ledger) == 2
+    declare_calls_independent()  # outside a call, as in a direct request
+
+
+async def test_write_of_a_lost_call_does_not_count(service, ledger):
+    service.wire.lost = 1
+    async with service.caller.transaction():
+        with pytest.raises(httpx.ReadError):
+            await service.call(SUM, INSERT)
+        await service.call(SUM, INSERT)
+    assert await count_charges(ledger) == 1
+
+
+async def test_concurrent_read_aborts_if_it_ends_before_the_earlier_write(service, ledger):
+    async def read():
+        (await service.call(SUM, INSERT)).raise_for_status()
+        service.held.set()
+
+    async with service.refused():
+        await asyncio.gather(service.call(SUM, INSERT, hold=True), read())
+    assert await count_charges(ledger) == 0
+
+
+@pytest.mark.parametrize(
+    "routes", ["first second", "relay second", "second relay", "relay relay"], ids=str
+)
+async def test_stale_read_aborts_across_processes_and_services(cluster, ledger, routes):
+    urls = {name: await cluster.serve(PostgreSQL(name, ledger)) for name in ("first", "second")}
+    urls["relay"] = await cluster.serve_relay(urls["first"])
+    await cluster.connect(*urls.values())
+    writer, reader = map(urls.get, routes.split())
+    async with cluster.refused():
+        await cluster.call(INSERT, url=writer)
+        await cluster.call(SUM, url=reader)
+    assert await count_charges(ledger) == 0
+
+
+async def test_table_of_the_same_name_in_another_database_is_no_conflict(
+    cluster, database, second_database
+):
+    first = await cluster.serve(PostgreSQL("first", database))
+    second = await cluster.serve(PostgreSQL("second", second_database))
+    await cluster.connect(first, second)
+    async with cluster.caller.transaction():
+        await cluster.call("UPDATE account SET balance = 1")
+        await cluster.call("SELECT * FROM account", url=second)
+    assert query(database, "SELECT max(balance) FROM account") == [(1,)]
+
+
+async def test_many_tables_fit_the_header_and_still_count(service, ledger):
+    tables = [f"a_table_with_a_rather_long_name_{number}" for number in range(100)]
+    query(ledger, ";".join(f"CREATE TABLE {table} (id int)" for table in tables))
+    async with service.refused(f"may have read table public.{tables[0]} after"):
+        response = await service.call(*(f"INSERT INTO {table} VALUES (1)" for table in tables))
+        assert len(response.headers[VOTES_HEADER]) < 1000
+        await service.call(f"SELECT * FROM {tables[0]}")
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+async def test_stale_read_of_an_async_session_aborts(cluster, ledger, driver):
+    engine = create_async_engine(sqlalchemy_url(ledger, driver))
+    cluster.stack.push_async_callback(engine.dispose)
+
+    async def run(statements):
+        async with AsyncSession(engine) as session:
+            for statement in statements:
+                await session.execute(text(statement))
+            if INSERT in statements:
+                await session.commit()
+
+    await cluster.connect(
+        await cluster.serve(PostgreSQL("ledger", engine, auto_enlist="strict"), run)
+    )
+    for statements, status in [([SUM], 200), ([SUM], 404), ([SUM, INSERT], 200)]:
+        async with cluster.refused():
+            await cluster.call(INSERT)
+            await cluster.call(*statements, status=status)
+    async with cluster.caller.transaction():
+        await cluster.call(INSERT)
+        await cluster.call(INSERT)
+    assert await count_charges(ledger) == 2
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
+async def test_refresh_in_flask_needs_the_declaration(cluster, ledger, driver):
+    engine = create_engine(sqlalchemy_url(ledger, driver))
+    cluster.stack.callback(engine.dispose)
+    participant = PostgreSQL("ledger", engine, auto_enlist="strict")
+    coordinator = Coordinator(cluster.log, cluster="shop", participants=[participant])
+    cluster.stack.push_async_callback(asyncio.to_thread, coordinator.blocking.close)
+    app = flask.Flask(__name__)
+    app.wsgi_app = WSGITransactionMiddleware(app.wsgi_app, coordinator=coordinator, secret=SECRET)
+
+    @app.post("/")
+    def add_charge():
+        if "independent" in flask.request.args:
+            declare_calls_independent()
+        with Session(engine) as session:
+            session.add(charge := Charge(amount=80))
+            session.commit()
+            session.refresh(charge)
+            return {"id": charge.id}
+
+    await cluster.connect(cluster.stack.enter_context(serving_wsgi(app)))
+    async with cluster.refused():
+        await cluster.call()
+        await cluster.call()
+    async with cluster.caller.transaction():
+        await cluster.call(independent=True)
+        await cluster.call(independent=True)
+    assert await count_charges(ledger) == 2
+
+
+async def test_stale_read_on_mysql_aborts_and_loops_of_writes_commit(cluster, mysql_database):
+    mysql_database.query("CREATE TABLE charge (id serial PRIMARY KEY, amount int)")
+    participant = MySQL("ledger", mysql_database.url)
+
+    async def run(statements):
+        for statement in statements:
+            await execute(await participant.connection(), statement)
+
+    await cluster.connect(await cluster.serve(participant, run))
+    for statements, status in [([SUM], 200), ([SUM], 404), ([SUM, INSERT], 200)]:
+        async with cluster.refused(r"read table \w+\.charge, "):
+            await cluster.call(INSERT)
+            await cluster.call(*statements, status=status)
+    async with cluster.caller.transaction():
+        for number in (1, 2):
+            await cluster.call(f"INSERT INTO charge VALUES (10{number}, 1)")
+    async with cluster.caller.transaction():
+        for number in (1, 2):
+            await cluster.call(f"UPDATE charge SET amount = 5 WHERE id = 10{number}")
+        await cluster.call(SUM, independent=True)
+    assert [int(total) for (total,) in mysql_database.query(SUM)] == [10]
