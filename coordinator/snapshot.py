@@ -46,6 +46,7 @@ from .transaction.context import (
     bind_to_generators,
     ensure_no_running_loop,
     ensure_no_snapshot,
+    open_snapshots,
     snapshot_block,
     wrong_context_manager,
 )
@@ -489,6 +490,7 @@ class _Scope:
         block = SnapshotBlock({self._sources[n]: reader for n, reader in readers.items()}, blocking)
         block.omitted = [p for p in self._coordinator.participants if p.name not in readers]
         snapshot_block.set(block)
+        open_snapshots.add(block)
         stack.callback(_leave, block)
         if blocking:  # a generator that runs an event loop is on the stack of all its tasks
             bind_to_generators(block, stack)
@@ -503,6 +505,7 @@ class _Scope:
 
 def _leave(block: SnapshotBlock) -> None:
     block.is_open = False  # for the tasks that have copied the context
+    open_snapshots.discard(block)
     snapshot_block.set(None)
 
 

@@ -111,6 +111,10 @@ class MySQLReader(ORMReader):
         """Return a SQLAlchemy `Connection` on `proxy`."""
         return self.database.lend(self.proxy)
 
+    def is_own(self, connection: object) -> bool:
+        """Return True for `proxy`."""
+        return connection is self.proxy
+
     async def list_prepared(self) -> Collection[Xid]:
         """List the log's prepared branches on the server that takes the snapshot."""
         return await BranchRecovery(self._server).list_prepared(self._log, self.session.execute)

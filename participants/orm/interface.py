@@ -192,6 +192,10 @@ class ORMReader(ABC):
     def connect_borrowed(self) -> Any:
         """Return a SQLAlchemy `Connection` on the result of the participant's `connection()`."""
 
+    @abstractmethod
+    def is_own(self, connection: object) -> bool:
+        """Return True for the result of the participant's `connection()`."""
+
     def note_error(self, error: BaseException) -> None:  # noqa: B027
         """Record the driver's exception for a statement, if it can end a transaction unnoticed."""
 

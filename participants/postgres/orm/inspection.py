@@ -62,7 +62,16 @@ WHERE oid IN (SELECT min(oid) FROM pg_policy GROUP BY polqual::text, polwithchec
 """
 _VALUES = "SELECT name, current_setting(name, true) FROM unnest(CAST(%s AS text[])) AS name"
 _SET_LOCAL = "SELECT set_config(%s, %s, true)"
-_HAS_WRITTEN = "SELECT txid_current_if_assigned() IS NOT NULL"
+# A row lock, `nextval` and a temporary table assign a transaction id too. The join is outer,
+# because `pg_class` does not show a table that was dropped.
+_HAS_WRITTEN = """
+SELECT CASE WHEN txid_current_if_assigned() IS NOT NULL THEN EXISTS (
+    SELECT FROM pg_catalog.pg_locks LEFT JOIN pg_catalog.pg_class ON pg_class.oid = relation
+    WHERE pid = pg_backend_pid() AND locktype = 'relation'
+      AND mode IN ('RowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')
+      AND (relkind IN ('i', 'I', 'S', 't') OR relpersistence = 't') IS NOT TRUE
+) ELSE false END
+"""
 # A failed query would abort the user's transaction, so this one is checked first.
 _MAY_IDENTIFY = (
     "SELECT has_function_privilege(oid, 'EXECUTE') FROM pg_catalog.pg_proc "

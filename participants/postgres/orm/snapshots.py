@@ -214,6 +214,9 @@ class PostgresReader(ORMReader):
     def connect_borrowed(self) -> Any:
         return self.database.lend(cast(Any, self), self.get_connection())
 
+    def is_own(self, connection: object) -> bool:
+        return connection is self._managed
+
     def attach(self, connection: Any) -> None:
         try:
             with closing(connection.cursor()) as cursor:

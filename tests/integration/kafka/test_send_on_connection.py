@@ -6,7 +6,7 @@ import asyncio
 import secrets
 import subprocess
 import sys
-from contextlib import AsyncExitStack, ExitStack, nullcontext
+from contextlib import AsyncExitStack, ExitStack
 from itertools import product
 
 import pytest
@@ -372,25 +372,18 @@ async def test_joined_record_in_rolled_back_savepoint_of_other_session_aborts(ur
     assert_stored(url, [], 0)
 
 
-@pytest.mark.parametrize("policy", ["warn", "refuse", "allow"])
 @pytest.mark.parametrize("kind", FEW)
-async def test_object_that_has_not_joined_is_unenlisted_work(
-    url, kind, policy, caplog, monkeypatch
-):
-    monkeypatch.setattr("syncpoint.coordinator.transaction.context._reported", set())
-    is_refused = policy == "refuse"
+async def test_object_that_has_not_joined_is_refused(url, kind):
     async with open_caller(kind, url) as caller:
 
-        async def send_and_fail():
+        async def send():
             async with caller.transaction():
-                with pytest.raises(TransactionError) if is_refused else nullcontext():
+                with pytest.raises(TransactionError, match="outside the transaction"):
                     await caller.send("independent")
-            raise LookupError
 
-        with pytest.raises(LookupError):
-            await caller.run_global(send_and_fail, unenlisted_work=policy)
-    assert read_values(url) == ([] if is_refused else ["independent"])
-    assert caplog.text.count("outside the transaction") == (policy == "warn")
+        with pytest.raises(TransactionAborted, match="outside the transaction"):
+            await caller.run_global(send)
+    assert read_values(url) == []
 
 
 @pytest.mark.parametrize("method", ["connection", "session"])

@@ -181,7 +181,7 @@ class ConnectionSender:
         if (database := outbox.find_database()) is not None:
             if (bypassed := context.active_transaction_for(database)) is not None:
                 call_site = find_call_site(LIBRARY_PACKAGES)
-                context.report_unenlisted_write(bypassed, database, call_site)
+                context.refuse_unenlisted_write(bypassed, database, call_site)
             self._compare_names(caller.get_database_name(), database._outbox_drivers.dbname)
         self._unflushed.check_session(send.topic, send.records, caller.find_unflushed_update)
         send.claim_batch()

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import gc
 import re
+import subprocess
+import sys
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import nullcontext
@@ -12,16 +14,18 @@ from typing import Any
 
 import pytest
 from sqlalchemy import create_engine, select, text
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy.exc import DBAPIError, PendingRollbackError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engine
 from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import Session
 
-from syncpoint import Coordinator, TransactionAborted, TransactionError
-from syncpoint.coordinator.config import Settings, UnenlistedPolicy
+from syncpoint import Coordinator, Sagas, TransactionAborted, TransactionError
 from syncpoint.postgres import PostgreSQL
+from tests.support.deadlines import expire
+from tests.support.marks import long_except
 from tests.support.participants.postgres.orm import Author, create_tables, names, sqlalchemy_url
 from tests.support.servers.postgres import query
+from tests.support.waiting import PATIENCE, until, until_blocking
 
 TAKE = "UPDATE account SET balance = balance - 1 WHERE id = 'alice'"
 HIDDEN = [
@@ -34,11 +38,10 @@ CREATE OR REPLACE FUNCTION take() RETURNS void LANGUAGE plpgsql AS $$ BEGIN {TAK
 """
 
 
-def bank(url: str, engine: Any, unenlisted: UnenlistedPolicy) -> tuple[Coordinator, PostgreSQL]:
+def bank(url: str, engine: Any) -> tuple[Coordinator, PostgreSQL]:
     query(url, FUNCTION)
     accounts = PostgreSQL("accounts", engine)
-    settings = Settings(unenlisted_work=unenlisted)
-    coordinator = Coordinator("memory:", cluster="bank", participants=[accounts], settings=settings)
+    coordinator = Coordinator("memory:", cluster="bank", participants=[accounts])
     return coordinator, accounts
 
 
@@ -63,7 +66,7 @@ async def other_engine(request, database: str) -> AsyncIterator[AsyncEngine]:
 
 async def test_unenlisted_write_is_rejected(database: str, engine: AsyncEngine) -> None:
     derived = engine.execution_options(isolation_level="REPEATABLE READ")
-    coordinator, accounts = bank(database, derived, "refuse")
+    coordinator, accounts = bank(database, derived)
     async with coordinator:
         for statement in (TAKE, *HIDDEN):
             async with AsyncSession(engine) as session:
@@ -92,10 +95,8 @@ async def test_unenlisted_write_is_rejected(database: str, engine: AsyncEngine) 
         await connection.execute(text(TAKE))
 
 
-async def test_unenlisted_write_proceeds_and_warns_once(
-    database: str, engine: AsyncEngine, caplog: pytest.LogCaptureFixture
-) -> None:
-    coordinator, _ = bank(database, engine, "warn")
+async def test_write_outside_the_transaction_proceeds(database: str, engine: AsyncEngine) -> None:
+    coordinator, _ = bank(database, engine)
 
     async def note() -> None:
         async with engine.begin() as connection:
@@ -126,15 +127,11 @@ async def test_unenlisted_write_proceeds_and_warns_once(
         await in_transaction(leave)
         ended.set()
         await tasks[0]
-        assert not caplog.records
-        for _ in range(2):
-            await in_transaction(note)
-    assert [record.what for record in caplog.records] == ["not-enlisted"]  # type: ignore[attr-defined]
-    assert balance(database) == 95
+    assert balance(database) == 97
 
 
 async def test_unenlisted_set_and_nextval_are_allowed(database: str, engine: AsyncEngine) -> None:
-    coordinator, _ = bank(database, engine, "refuse")
+    coordinator, _ = bank(database, engine)
     async with coordinator, coordinator.transaction(), AsyncSession(engine) as session:
         for statement in (
             "SET LOCAL lock_timeout = '1s'",
@@ -145,7 +142,7 @@ async def test_unenlisted_set_and_nextval_are_allowed(database: str, engine: Asy
 
 
 async def test_autocommit_call_is_not_cached_as_read(database: str, engine: AsyncEngine) -> None:
-    coordinator, _ = bank(database, engine, "refuse")
+    coordinator, _ = bank(database, engine)
     async with coordinator:
         async with coordinator.transaction(), engine.connect() as connection:
             await connection.execution_options(isolation_level="AUTOCOMMIT")
@@ -156,7 +153,7 @@ async def test_autocommit_call_is_not_cached_as_read(database: str, engine: Asyn
 
 
 async def test_conditional_write_is_not_cached_as_read(database: str, engine: AsyncEngine) -> None:
-    coordinator, _ = bank(database, engine, "refuse")
+    coordinator, _ = bank(database, engine)
 
     async def take(holder: str) -> None:
         async with coordinator.transaction(), AsyncSession(engine) as session:
@@ -168,27 +165,32 @@ async def test_conditional_write_is_not_cached_as_read(database: str, engine: As
             await take("alice")
 
 
-def test_unenlisted_sharded_session_proceeds(database: str) -> None:
+def test_unenlisted_sharded_session_is_rejected(database: str) -> None:
     create_tables(database)
     engine = create_engine(sqlalchemy_url(database))
-    coordinator, _ = bank(database, engine, "warn")
+    coordinator, _ = bank(database, engine)
     session = ShardedSession(
         shards={"Ada": engine},
         shard_chooser=lambda mapper, instance, clause=None: instance.name,
         identity_chooser=lambda *_, **__: ["Ada"],
         execute_chooser=lambda _: ["Ada"],
     )
-    with coordinator.blocking, coordinator.blocking.transaction(), session:
+    with (
+        coordinator.blocking,
+        pytest.raises(TransactionError, match="outside the transaction"),
+        coordinator.blocking.transaction(),
+        session,
+    ):
         session.add(Author(name="Ada"))
         session.commit()
-    assert names(database) == ["Ada"]
+    assert names(database) == []
     engine.dispose()
 
 
 async def test_unenlisted_session_is_collected_after_abort(
     database: str, engine: AsyncEngine
 ) -> None:
-    coordinator, _ = bank(database, engine, "warn")
+    coordinator, _ = bank(database, engine)
     async with coordinator:
         with pytest.raises(KeyError):
             async with coordinator.transaction(), AsyncSession(engine) as session:
@@ -203,7 +205,7 @@ async def test_unenlisted_session_is_collected_after_abort(
 
 def test_session_on_other_dialect_is_ignored(database: str) -> None:
     engine, other = create_engine(sqlalchemy_url(database)), create_engine("sqlite://")
-    coordinator, _ = bank(database, engine, "refuse")
+    coordinator, _ = bank(database, engine)
     Author.metadata.create_all(other, [Author.metadata.tables["author"]])
     with coordinator.blocking, coordinator.blocking.transaction(), Session(other) as session:
         session.add(Author(name="Ada"))
@@ -215,7 +217,7 @@ async def test_unflushed_objects_are_reported_before_commit(
     database: str, engine: AsyncEngine
 ) -> None:
     create_tables(database)
-    coordinator, accounts = bank(database, engine, "refuse")
+    coordinator, accounts = bank(database, engine)
     async with coordinator:
         async with AsyncSession(engine) as session, session.begin():
             session.add(Author(name="Ada"))
@@ -243,7 +245,7 @@ async def test_unflushed_objects_are_reported_before_commit(
 
 def test_unenlisted_write_error_names_sync_method(database: str) -> None:
     engine = create_engine(sqlalchemy_url(database))
-    coordinator, accounts = bank(database, engine, "refuse")
+    coordinator, accounts = bank(database, engine)
     with coordinator.blocking:
         for statement in (TAKE, *HIDDEN):
             with (
@@ -263,7 +265,7 @@ def test_unenlisted_write_error_names_sync_method(database: str) -> None:
 async def test_url_participant_rejects_writes_of_any_engine(database, other_engine):
     alias = database.replace("127.0.0.1", "localhost")
     assert alias != database
-    coordinator, _ = bank(database, alias, "refuse")
+    coordinator, _ = bank(database, alias)
     async with coordinator:
         for statement in (*HIDDEN, TAKE):
             with pytest.raises(TransactionError, match=rf"{__file__}.* writes to accounts"):
@@ -278,7 +280,7 @@ async def test_url_participant_rejects_writes_of_any_engine(database, other_engi
 
 
 async def test_url_participant_reports_unflushed_objects(database, other_engine):
-    coordinator, _ = bank(database, database, "refuse")
+    coordinator, _ = bank(database, database)
     async with coordinator, AsyncSession(other_engine) as session:
         with pytest.raises(TransactionError, match="writes to accounts"):
             async with coordinator.transaction():
@@ -286,7 +288,7 @@ async def test_url_participant_reports_unflushed_objects(database, other_engine)
 
 
 async def test_detection_leaves_statement_errors_to_sqlalchemy(database, other_engine):
-    coordinator, _ = bank(database, database, "refuse")
+    coordinator, _ = bank(database, database)
     async with coordinator, other_engine.connect() as connection:
         with pytest.raises(DBAPIError, match="division by zero"):
             await connection.execute(text("SELECT 1 / 0"))
@@ -295,28 +297,191 @@ async def test_detection_leaves_statement_errors_to_sqlalchemy(database, other_e
                 await connection.execute(text("SELECT 1"))
 
 
-@pytest.mark.parametrize("policy", ["warn", "refuse"])
-def test_url_participant_detects_psycopg2_writes(database, policy, caplog):
+def test_url_participant_rejects_psycopg2_writes(database):
     engine = create_engine(sqlalchemy_url(database, "psycopg2"))
-    coordinator, _ = bank(database, database, policy)
+    coordinator, _ = bank(database, database)
     with coordinator.blocking:
         for statement in (TAKE, *HIDDEN):
             with (
-                pytest.raises(TransactionError) if policy == "refuse" else nullcontext(),
+                pytest.raises(TransactionError, match='auto_enlist="strict"'),
                 coordinator.blocking.transaction(),
                 Session(engine) as session,
             ):
                 session.execute(text(statement))
                 session.commit()
     engine.dispose()
-    warnings = caplog.text.count("writes to accounts outside")
-    assert (balance(database), warnings) == ((100, 0) if policy == "refuse" else (96, 1))
+    assert balance(database) == 100
+
+
+@pytest.mark.parametrize("before", ["SELECT 1", "SELECT * FROM account FOR UPDATE"])
+async def test_refused_function_cannot_be_committed(database, other_engine, before):
+    coordinator, _ = bank(database, database)
+    async with coordinator, AsyncSession(other_engine) as session:
+        with pytest.raises(TransactionAborted, match="outside the transaction"):
+            async with coordinator.transaction():
+                await session.execute(text(before))
+                with pytest.raises(TransactionError):
+                    await session.execute(text("SELECT take()"))
+                with pytest.raises(PendingRollbackError):
+                    await session.commit()
+        await session.rollback()
+        assert await session.scalar(text("SELECT sum(balance) FROM account")) == 200
+
+
+async def test_large_object_write_is_rejected(database, engine):
+    coordinator, _ = bank(database, engine)
+    async with coordinator:
+        with pytest.raises(TransactionError, match="outside the transaction"):
+            async with coordinator.transaction(), engine.begin() as connection:
+                await connection.execute(text("SELECT lo_from_bytea(0, 'receipt')"))
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "SELECT * FROM account FOR UPDATE",
+        "SELECT txid_current()",
+        "SELECT upper(id), now(), pg_advisory_xact_lock(1) FROM account",
+        "SELECT nextval('entry_id_seq'), txid_current() FROM generate_series(1, 40)",
+        "SELECT take() WHERE false",
+        f"EXPLAIN {TAKE}",
+        "SELECT * INTO TEMPORARY report FROM account",
+    ],
+)
+async def test_query_that_stores_nothing_is_allowed(database, engine, statement):
+    coordinator, _ = bank(database, engine)
+    async with coordinator, coordinator.transaction(), engine.begin() as connection:
+        await connection.execute(text(statement))
+
+
+def test_write_after_the_deadline_is_rejected(database):
+    engine = create_engine(sqlalchemy_url(database))
+    coordinator, _ = bank(database, engine)
+    with (
+        coordinator.blocking,
+        pytest.raises(TransactionAborted),
+        coordinator.blocking.transaction() as transaction,
+    ):
+        expire(transaction)
+        until_blocking(lambda: transaction.is_over)
+        with engine.begin() as connection:
+            connection.execute(text(TAKE))
+    engine.dispose()
+    assert balance(database) == 100
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_callback_may_write_only_after_the_end(database, fails):
+    engine = create_engine(sqlalchemy_url(database))
+    coordinator, _ = bank(database, engine)
+
+    def take(*_):
+        with engine.begin() as connection:
+            connection.execute(text(TAKE))
+
+    with (
+        coordinator.blocking,
+        pytest.raises(TransactionError, match="outside the") if fails else nullcontext(),
+        coordinator.blocking.transaction() as transaction,
+    ):
+        transaction.after_end(take)
+        if fails:
+            transaction.before_commit(take)
+    engine.dispose()
+    assert balance(database) == 99
+
+
+async def test_callbacks_of_asynchronous_transactions(database, engine):
+    coordinator, _ = bank(database, engine)
+
+    async def take(*_):
+        async with engine.begin() as connection:
+            await connection.execute(text(TAKE))
+
+    async with coordinator:
+        with pytest.raises(TransactionError, match="outside the transaction"):
+            async with coordinator.transaction() as transaction:
+                transaction.before_commit(take)
+        assert balance(database) == 100
+        async with coordinator.transaction() as transaction:
+            transaction.after_end(take)
+        assert balance(database) == 99
+        async with (
+            coordinator.transaction(),
+            coordinator.transaction(propagation="requires_new") as inner,
+        ):
+            # It runs in the outer transaction.
+            inner.after_end(coordinator.transactional(propagation="not_supported")(take))
+    assert balance(database) == 98
+
+
+async def test_plain_saga_step_may_write(database, engine):
+    coordinator, _ = bank(database, engine)
+    sagas = Sagas(coordinator)
+
+    @sagas.step(pivot=True)
+    async def take() -> None:
+        async with engine.begin() as connection:
+            await connection.execute(text(TAKE))
+
+    @sagas.saga
+    async def order() -> None:
+        await take()
+
+    async with coordinator:
+        await order()
+        async with coordinator.transaction():
+            await order.start()
+        await until(lambda: balance(database) == 98)
+
+
+LATE_IMPORT = """
+import importlib.util
+import sys
+
+from syncpoint import Coordinator, Sagas, TransactionError
+from syncpoint.postgres import PostgreSQL
+
+url, engine_url, statement, tracer = sys.argv[1:]
+traced = []
+
+
+def add_tracer(when):
+    if tracer == when:
+        import wrapt
+
+        wrapt.register_post_import_hook(traced.append, "sqlalchemy")
+
+
+add_tracer("before")
+coordinator = Coordinator("memory:", cluster="bank", participants=[PostgreSQL("accounts", url)])
+with coordinator.blocking, coordinator.blocking.transaction() as transaction:
+    add_tracer("after")
+    assert importlib.util.find_spec("sqlalchemy").origin
+    assert not {"sqlalchemy", "django"} & sys.modules.keys()
+    from sqlalchemy.orm import Session
+    import sqlalchemy
+
+    assert type(sqlalchemy.__loader__).__name__ == "SourceFileLoader"
+    assert len(traced) == (tracer != "none")
+    with Session(sqlalchemy.create_engine(engine_url)) as session, session.begin():
+        session.execute(sqlalchemy.text(statement))
+"""
+
+
+@pytest.mark.parametrize("tracer", long_except(["none", "before", "after"], "before"))
+def test_write_is_rejected_if_sqlalchemy_is_imported_late(database, tracer):
+    arguments = [database, sqlalchemy_url(database), TAKE, tracer]
+    command = [sys.executable, "-c", LATE_IMPORT, *arguments]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, check=False)
+    assert "writes to accounts outside the transaction" in done.stderr
+    assert balance(database) == 100
 
 
 def test_engine_on_other_database_is_ignored(database, second_database):
     create_tables(second_database)
     engine = create_engine(sqlalchemy_url(second_database, "psycopg2"))
-    coordinator, _ = bank(database, database, "refuse")
+    coordinator, _ = bank(database, database)
     with coordinator.blocking, Session(engine) as session, coordinator.blocking.transaction():
         session.execute(text(TAKE))
         session.commit()
