@@ -20,6 +20,7 @@ from tests.released.scenario_0_5_0 import RESTORED, Billing
 from tests.released.scenario_0_6_0 import DELEGATED, ID_FILE, SEALED, STOPPED, Market
 from tests.released.scenario_0_7_0 import Refunds
 from tests.released.scenario_0_8_0 import Kitchen
+from tests.released.scenario_0_9_0 import RECORDED_PREFIX, Courier
 from tests.released.service import BACKUP_LOGS
 from tests.released.versions import (
     COMMITS,
@@ -30,6 +31,7 @@ from tests.released.versions import (
     RELEASE_0_6_0,
     RELEASE_0_7_0,
     RELEASE_0_8_0,
+    RELEASE_0_9_0,
     build_present,
     export_commit,
     leave_shop_unfinished,
@@ -176,6 +178,20 @@ def record_kitchen(target: Path) -> None:
         pack(kitchen.folder, target, EXCLUDED_SUFFIXES)
 
 
+def record_courier(target: Path) -> None:
+    """Archive the log and the database of 0.9.0, with a direct round and a retry request."""
+    with (
+        tempfile.TemporaryDirectory() as name,
+        postgres.new_server() as server,
+        VersionedBrokers() as brokers,
+    ):
+        courier = Courier(Path(name, "data"), server, brokers, RECORDED_PREFIX)
+        courier.programs = copy_as_foreign(RELEASE_0_9_0, Path(name, "courier"))
+        courier.leave(unpack_release(RELEASE_0_9_0, Path(name, "version")))
+        courier.dump_database()
+        pack(courier.folder, target, EXCLUDED_SUFFIXES)
+
+
 def copy_as_foreign(release: Path, folder: Path) -> Path:
     """Copy a release's programs, and add `OTHER_MACHINE` to the service named like `folder`."""
     shutil.copytree(release, folder)
@@ -232,3 +248,6 @@ if __name__ == "__main__":
         record_refunds(RELEASE_0_7_0 / "data.tar.xz")
     elif release == RELEASE_0_8_0:
         record_kitchen(RELEASE_0_8_0 / "data.tar.xz")
+    elif release == RELEASE_0_9_0:
+        record_manual(COMMITS[release], release / manual.ARCHIVE)
+        record_courier(RELEASE_0_9_0 / "data.tar.xz")

@@ -22,7 +22,6 @@ from syncpoint.coordinator.runtime import failpoint
 from syncpoint.postgres import PostgreSQL
 
 NAME = sys.argv[-1]
-STOP = Path("stop")
 ACCOUNTS_URL = os.environ["ACCOUNTS_URL"]
 LEDGER_URL = os.environ["LEDGER_URL"]
 BOOK = "INSERT INTO booking VALUES (%s, %s)"
@@ -83,9 +82,13 @@ def die_on_request(point: str) -> None:
         os.kill(os.getpid(), signal.SIGKILL)
 
 
+def is_stopped() -> bool:
+    return Path("stop").exists()
+
+
 async def work(worker: int) -> None:
     for number in count():
-        if STOP.exists():
+        if is_stopped():
             return
         name = f"{NAME} {worker} {number}"
         await transfer(name)
