@@ -4,7 +4,7 @@
 
 The producer inserts a row and sends a record, and the handler updates that row. Each release has a
 process for either, and the releases take turns record by record. PostgreSQL has fsync on. A miss is
-an update that found no row. The target is no miss, and at most 1.2 times the median lag of 0.7.0.
+an update that found no row. The target is no miss, and at most 1.2 times the median lag of 0.9.0.
 """
 
 from __future__ import annotations
@@ -149,7 +149,7 @@ def compare(release: str, method: str, seconds: float) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--release", default="0.7.0", help="the baseline")
+    parser.add_argument("--release", default="0.9.0", help="the baseline")
     parser.add_argument("--method", default="send", choices=["send", "send_batch"])
     parser.add_argument("--seconds", type=float, default=12, help="for each of the four cases")
     parser.add_argument("--role", nargs=6, help=argparse.SUPPRESS)

@@ -165,7 +165,7 @@ def compare(release: str, pauses: list[float], count: int) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--release", default="0.8.0", help="the baseline")
+    parser.add_argument("--release", default="0.9.0", help="the baseline")
     parser.add_argument("--by-hand", dest="release", action="store_const", const=BY_HAND)
     parser.add_argument("--pauses", default="0.2,5", help="in seconds, with commas")
     parser.add_argument("--orders", type=int, default=20, help="for each pause")

@@ -3,12 +3,12 @@
     python -m benchmarks.relay_cost --seconds 30
 
 Each release has a relay process and a server of its own, with fsync on and the log in the outbox's
-database. This source's rows have `ordered=True`. Rows arrive at random times, the same for both,
+database. Syncpoint's rows have `ordered=True`. Rows arrive at random times, the same for both,
 and must be read once and in order. The CPU omits the broker and the session that inserts the rows.
 The busy relays take turns, because a relay that is short of CPU runs fewer rounds.
 
-The targets are 0.8 of 0.7.0's CPU when idle, 0.7 with a row every two seconds, and 0.4 with 100
-rows a second, where the median time to a reader must stay under 150 ms. Needs Linux.
+The target is at most 1.1 times the CPU of 0.9.0. With 100 rows a second, the median time to a
+reader must stay under 150 ms. Needs Linux.
 
 `--by-hand` replaces the release with the hand-written relay of `benchmarks.whole_path`.
 
@@ -88,7 +88,7 @@ class MeasuredRelay:
         server = stack.enter_context(EmbeddedServer(max_prepared_transactions=prepared_slots))
         self._brokers = brokers
         self._url = server.create_database("shop")
-        self._is_ordered = release is None
+        self._is_ordered = release != BY_HAND
         with psycopg.connect(self._url) as connection:
             connection.execute(ORDERED_DEFINITION.create_sql if self._is_ordered else CREATE)
             ((pid_file,),) = connection.execute("SELECT pg_read_file('postmaster.pid')")
@@ -233,7 +233,7 @@ async def compare_drains(relays: list[MeasuredRelay], count: int) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--release", default="0.7.0", help="the baseline")
+    parser.add_argument("--release", default="0.9.0", help="the baseline")
     parser.add_argument("--by-hand", dest="release", action="store_const", const=BY_HAND)
     parser.add_argument("--seconds", type=float, default=30, help="for each measurement")
     parser.add_argument("--max-prepared-transactions", type=int, default=64)

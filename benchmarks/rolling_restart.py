@@ -1,7 +1,7 @@
 """Count the transactions that abort while three Kafka brokers restart, one after another.
 
     python -m benchmarks.rolling_restart --kafka 3.9
-    python -m benchmarks.rolling_restart --kafka 3.9 --release 0.7.0
+    python -m benchmarks.rolling_restart --kafka 3.9 --release 0.9.0
 
 Eight tasks run transactions in mode `last_resource`, without retries. Each transaction sends a
 record and commits a group's offset. A broker gets SIGTERM, and the next one follows once all

@@ -101,13 +101,13 @@ waiting-orders: setup  ## ORDERS=10000 LOG=etcd ARRIVALS=2: compare the log's lo
 	@$(BIN)/python -m benchmarks.waiting_orders --orders $(or $(ORDERS),10000) $(if $(LOG),--log $(LOG)) \
 	    $(if $(ARRIVALS),--arrivals $(ARRIVALS))
 
-order-latency: setup  ## RELEASE=0.6.0: compare the time of an order that calls two services with that release's; BY_HAND=1: with plain HTTP calls
+order-latency: setup  ## RELEASE=0.9.0: compare the time of an order that calls two services with that release's; BY_HAND=1: with plain HTTP calls
 	@$(BIN)/python -m benchmarks.order_latency $(if $(RELEASE),--release $(RELEASE)) $(if $(BY_HAND),--by-hand)
 
-consumer-lag: setup  ## RELEASE=0.7.0: compare the lag from a commit to its consumer's handler with that release's
+consumer-lag: setup  ## RELEASE=0.9.0: compare the lag from a commit to its consumer's handler with that release's
 	@$(BIN)/python -m benchmarks.consumer_lag $(if $(RELEASE),--release $(RELEASE))
 
-relay-cost: setup  ## RELEASE=0.7.0: compare a relay's CPU and its time to a reader with that release's; BY_HAND=1: with a hand-written relay's
+relay-cost: setup  ## RELEASE=0.9.0: compare a relay's CPU and its time to a reader with that release's; BY_HAND=1: with a hand-written relay's
 	@$(BIN)/python -m benchmarks.relay_cost $(if $(RELEASE),--release $(RELEASE)) $(if $(BY_HAND),--by-hand)
 
 consumer-rate: setup  ## compare a consumer's CPU in mode outbox with mode prepared and FastStream; MEMORY=1 measures a large backlog
@@ -116,11 +116,11 @@ consumer-rate: setup  ## compare a consumer's CPU in mode outbox with mode prepa
 send-cost: setup  ## compare the CPU of send(connection=...) with a hand-written outbox; STACKS="django psycopg-sync"
 	@$(BIN)/python -m benchmarks.send_cost $(if $(STACKS),--stacks $(STACKS))
 
-job-cost: setup  ## compare the CPU of keyed calls and of a large row with 0.7.0; BY_HAND=1: with plain commits; LARGE=1 STACKS=django: 100 KB and 1 MB in every use
+job-cost: setup  ## compare the CPU of keyed calls and of a large row with 0.9.0; BY_HAND=1: with plain commits; LARGE=1 STACKS=django: 100 KB and 1 MB in every use
 	@$(BIN)/python -m benchmarks.job_cost $(if $(LARGE),--large) $(if $(STACKS),--stacks $(STACKS)) \
 	    $(if $(BY_HAND),--by-hand)
 
-whole-path: setup  ## CODE='polling direct' LOADS=steady BATCH=100: compare the path from a request to a consumer's row with hand-written outboxes and 0.8.0
+whole-path: setup  ## CODE='polling direct' LOADS=steady BATCH=100: compare the path from a request to a consumer's row with hand-written outboxes and 0.9.0
 	@$(BIN)/python -m benchmarks.whole_path $(if $(CODE),--code $(CODE)) $(if $(LOADS),--loads $(LOADS)) \
 		$(if $(BATCH),--batch-size $(BATCH))
 
@@ -147,7 +147,7 @@ crash: setup  ## KAFKA=1 MYSQL=mariadb STORE=paxos DRIVER=asyncpg: inject every 
 	@$(BIN)/python -m tests.faults.crash --all $(if $(KAFKA),--kafka) $(if $(STORE),--store $(STORE)) \
 	    $(if $(DRIVER),--driver $(DRIVER)) $(if $(MYSQL),--mysql $(MYSQL))
 
-torture: setup  ## MINUTES=3 SEED=7 KAFKA=1|outbox DIRECT=1 PLANTED=no-fence STORE=etcd MYSQL=mariadb RELEASE=0.6.0: kills, pauses, cuts, aborts aimed at commits; SETUP=separate|participant|paxos: failovers
+torture: setup  ## MINUTES=3 SEED=7 KAFKA=1|outbox DIRECT=1 PLANTED=no-fence STORE=etcd MYSQL=mariadb RELEASE=0.9.0: kills, pauses, cuts, aborts aimed at commits; SETUP=separate|participant|paxos: failovers
 	@$(BIN)/python -m tests.faults.torture$(if $(SETUP),.failover --setup $(SETUP)) \
 	    --minutes $(or $(MINUTES),3) $(if $(SEED),--seed $(SEED)) \
 	    $(if $(KAFKA),--kafka) $(if $(filter outbox,$(KAFKA)),--outbox) \
@@ -155,7 +155,7 @@ torture: setup  ## MINUTES=3 SEED=7 KAFKA=1|outbox DIRECT=1 PLANTED=no-fence STO
 	    $(if $(STORE),--store $(STORE)) $(if $(MYSQL),--mysql $(MYSQL)) \
 	    $(if $(RELEASE),--release $(RELEASE))
 
-soak: setup  ## LAYOUT=services LOG=etcd SCENARIO=paused,backlog MINUTES=120 SEED=7 RELEASE=0.4.0 SCREENSHOTS=dir: check progress and resources during lasting faults; LAYOUT=kafka KAFKA=3.9 DIRECT=1 PLANTED=order: from a request to the consumer's row
+soak: setup  ## LAYOUT=services LOG=etcd SCENARIO=paused,backlog MINUTES=120 SEED=7 RELEASE=0.9.0 SCREENSHOTS=dir: check progress and resources during lasting faults; LAYOUT=kafka KAFKA=3.9 DIRECT=1 PLANTED=order: from a request to the consumer's row
 	@$(BIN)/python -m tests.faults.torture.soak $(if $(LAYOUT),--layout $(LAYOUT)) $(if $(LOG),--log $(LOG)) \
 	    $(if $(SCENARIO),--scenario $(SCENARIO)) $(if $(MINUTES),--minutes $(MINUTES)) \
 	    $(if $(SEED),--seed $(SEED)) $(if $(RELEASE),--release $(RELEASE)) \
@@ -166,7 +166,7 @@ partitions: setup  ## LOG=paxos MINUTES=2 PLANTED=1: drop packets between networ
 	@$(BIN)/python -m tests.faults.partitions --minutes $(or $(MINUTES),2) $(if $(LOG),--log $(LOG)) \
 	    $(if $(SEED),--seed $(SEED)) $(if $(PLANTED),--planted)
 
-torture-sagas: setup  ## SAGAS=10000 KILLS=200 LOG=postgresql RELEASE=0.6.0: check that sagas and their children finish under random kills and aborts aimed at commits, and count their effects
+torture-sagas: setup  ## SAGAS=10000 KILLS=200 LOG=postgresql RELEASE=0.9.0: check that sagas and their children finish under random kills and aborts aimed at commits, and count their effects
 	@$(BIN)/python -m tests.faults.torture.sagas --sagas $(or $(SAGAS),10000) --kills $(or $(KILLS),200) \
 	    $(if $(LOG),--log $(LOG)) $(if $(RELEASE),--release $(RELEASE))
 

@@ -39,10 +39,10 @@ from tests.released import versions
 
 CLIENTS = 32
 TARGETS = {
-    "Calls with an idempotency key, 32 clients": (Job("transfer", 8 * CLIENTS, CLIENTS), 0.8),
-    "A row with 100 KB of text": (Job("parameter", 40, size=100_000), 0.4),
+    "Calls with an idempotency key, 32 clients": (Job("transfer", 8 * CLIENTS, CLIENTS), 1.1),
+    "A row with 100 KB of text": (Job("parameter", 40, size=100_000), 1.1),
 }
-"""The most CPU that the application and the server may use, as a ratio to 0.7.0."""
+"""The most CPU that the application and the server may use, as a ratio to 0.9.0."""
 TABLES = f"""
 CREATE TABLE orders (id serial PRIMARY KEY, item text);
 CREATE TABLE account (id int PRIMARY KEY, balance bigint);
@@ -185,7 +185,7 @@ def compare_large(
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--release", default="0.7.0", help="the baseline")
+    parser.add_argument("--release", default="0.9.0", help="the baseline")
     parser.add_argument("--rounds", type=int, help="default: 20, or 3 with --large")
     modes = parser.add_mutually_exclusive_group()
     modes.add_argument("--large", action="store_true", help="measure large values instead")

@@ -218,13 +218,11 @@ class Shop:
 
         async with self.coordinator:
             engine: Any = self.coordinator.engine()
-            # Up to 0.8.0, the engine itself wrote the completion records.
-            flush = getattr(engine, "flush_completions", None) or engine.completions.flush
             while line := await asyncio.to_thread(sys.stdin.readline):
                 clients = self._build_calls(line)
                 started = time.process_time()
                 await asyncio.gather(*map(run_client, clients))
-                await flush()
+                await engine.completions.flush()
                 print(time.process_time() - started, flush=True)
 
     def serve_sync(self) -> None:

@@ -9,7 +9,7 @@ no prepared transactions.
 
     polling  a psycopg pool, a relay that polls ten times a second, and FastStream with an inbox
     woken    the same, but each commit wakes the relay
-    0.8.0    that release, with global transactions and the relay's default options
+    0.9.0    that release, with global transactions and the relay's default options
     default  the same program on this source
     direct   this source with `direct_rounds=True`, and `connection=` on the baseline's pool
 
@@ -37,12 +37,12 @@ from contextlib import AsyncExitStack
 from benchmarks.whole_path import report
 from benchmarks.whole_path.deployment import Deployment, Implementation, Sample, read_cpu_seconds
 from syncpoint.participants.kafka.embedded import Brokers
-from tests.released.versions import RELEASE_0_8_0
+from tests.released.versions import RELEASE_0_9_0
 
 IMPLEMENTATIONS = {
     "polling": Implementation("by_hand", "shop"),
     "woken": Implementation("by_hand", "woken_shop"),
-    "0.8.0": Implementation("services", "shop", RELEASE_0_8_0),
+    "0.9.0": Implementation("services", "shop", RELEASE_0_9_0),
     "default": Implementation("services", "shop"),
     "direct": Implementation("services", "direct_shop"),
 }

@@ -13,7 +13,7 @@ MEDIAN = "median ms"
 CPU = "CPU ms"
 PROCESSES = "shop and relay", "consumer", "PostgreSQL", "broker"
 COLUMNS = RATE, MEDIAN, "p99 ms", CPU, *PROCESSES
-REFERENCES = "polling", "woken", "0.8.0"
+REFERENCES = "polling", "woken", "0.9.0"
 
 Figures = dict[str, float]
 """The values by column."""
@@ -32,12 +32,12 @@ class Target(NamedTuple):
 
 
 TARGETS = (
-    Target("sparse", MEDIAN, "default", "0.8.0", 0.7),
+    Target("sparse", MEDIAN, "default", "0.9.0", 1.1),
     Target("sparse", MEDIAN, "direct", "polling", 0.5),
     Target("steady", MEDIAN, "direct", "polling", 0.9),
     Target("steady", CPU, "direct", "polling", 1.3),
-    Target("idle", CPU, "default", "0.8.0", 1.0),
-    Target("idle", CPU, "direct", "0.8.0", 1.0),
+    Target("idle", CPU, "default", "0.9.0", 1.1),
+    Target("idle", CPU, "direct", "0.9.0", 1.1),
 )
 
 

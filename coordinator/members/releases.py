@@ -14,6 +14,7 @@ Some precautions apply whichever members are alive, so they ask nothing:
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable
 from enum import Enum, auto
 
@@ -166,6 +167,11 @@ def supports(member: Heartbeat, feature: Feature) -> bool:
 def all_support(members: Iterable[Heartbeat], feature: Feature) -> bool:
     """Return whether each of these members has a feature."""
     return all(supports(member, feature) for member in members)
+
+
+def sort_releases(names: Iterable[str]) -> list[str]:
+    """Return the names oldest first, so that 0.10.0 follows 0.9.0."""
+    return sorted(names, key=lambda name: [int(number) for number in re.findall(r"\d+", name)])
 
 
 def describe_release(member: Heartbeat) -> str:

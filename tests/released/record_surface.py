@@ -25,7 +25,6 @@ from tests.released.versions import (
     unpack_release,
 )
 
-PAGES = ("logs.md", "settings.md")
 MORE_PATHS = """
     /readyz /login.css /locks /static/base.css /api/v1/overview /api/v1/locks /lra-coordinator
     /lra-coordinator/recovery /lra-coordinator/recovery/failed /schedules /api/v1/schedules
@@ -33,10 +32,9 @@ MORE_PATHS = """
 _VARIABLE = re.compile(r"SYNCPOINT_[A-Z0-9_]+|JAVA_HOME|XDG_CACHE_HOME")
 
 
-def observe_python(version: Path, folder: Path, recorded: Path | None = None) -> dict[str, Any]:
-    """Return the names, commands, metrics and packaging that `surface.py` reports."""
-    arguments = () if recorded is None else (recorded,)
-    return json.loads(run(version, HERE / "surface.py", *arguments, cwd=folder))
+def observe_python(version: Path, folder: Path, recorded: Path) -> dict[str, Any]:
+    """Return the commands, metrics and packaging, and the names that are listed in `recorded`."""
+    return json.loads(run(version, HERE / "surface.py", recorded, cwd=folder))
 
 
 def observe_json(version: Path, folder: Path) -> dict[str, Any]:
@@ -100,13 +98,17 @@ def _quoted(cell: str, words: set[str]) -> list[str]:
     return [word for word in re.findall(r"`(.+?)`", cell) if word in words]
 
 
-def _released_pages(release: Path, version: Path, checkout: Path) -> dict[str, str]:
-    """Return the release's documentation of log events and settings; "" for a missing page."""
-    export_commit(COMMITS[release], checkout)
-    if (checkout / "docgen").exists():
-        return json.loads(run(version, HERE / "surface_pages.py", cwd=version, programs=checkout))
-    paths = (checkout / "docs" / page for page in PAGES)
-    return {path.name: path.read_text("utf-8") if path.exists() else "" for path in paths}
+def _observe_shown_python(version: Path, folder: Path, checkout: Path) -> dict[str, Any]:
+    """Like `observe_python`, for only the names and members that the release's manual shows."""
+    listing = folder / "shown.json"
+    listing.write_text(run(version, HERE / "surface_reference.py", cwd=folder, programs=checkout))
+    surface = observe_python(version, folder, listing)
+    for part, shown in json.loads(listing.read_text()).items():
+        for name, description in surface[part].items():
+            if isinstance(description, dict):
+                kept = {"call", "caught as", *shown[name]}
+                surface[part][name] = {key: description[key] for key in description if key in kept}
+    return surface
 
 
 def record(release: Path) -> None:
@@ -114,11 +116,13 @@ def record(release: Path) -> None:
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         version = unpack_release(release, folder / "version")
+        checkout = export_commit(COMMITS[release], folder / "checkout")
+        pages = json.loads(run(version, HERE / "surface_pages.py", cwd=version, programs=checkout))
         surface = {
-            **observe_python(version, folder),
+            **_observe_shown_python(version, folder, checkout),
             **observe_json(version, folder / "commands"),
             **observe_daemon(version, folder / "daemon"),
-            **observe_text(version, _released_pages(release, version, folder / "checkout")),
+            **observe_text(version, pages),
         }
     (release / "surface.json").write_text(json.dumps(surface, indent=1) + "\n")
 

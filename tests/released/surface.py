@@ -1,8 +1,7 @@
 """Prints the public API of the Syncpoint version on the path, as JSON.
 
-A standalone program, so that it runs on every release. Without arguments it discovers the public
-names. With the path of a `surface.json` it looks up the names recorded there, which leaves later
-versions free to move their definitions. `docs/operations/upgrading.md` states the scope.
+A standalone program, so that it runs on a release too. It looks up the names in the JSON file that
+its argument names. `docs/operations/upgrading.md` states the scope.
 """
 
 from __future__ import annotations
@@ -10,103 +9,23 @@ from __future__ import annotations
 import ast
 import dis
 import importlib
-import importlib.util
 import inspect
 import json
 import sys
 import typing
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from enum import Enum
-from functools import cache
 from importlib.metadata import distribution
 from itertools import pairwise
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-PACKAGES = ("coordinator", "participants", "saga", "syncpoint")
-PUBLIC = (
-    "syncpoint",
-    "syncpoint.adapter",
-    "syncpoint.alembic",
-    "syncpoint.django",
-    "syncpoint.http",
-    "syncpoint.kafka",
-    "syncpoint.lra",
-    "syncpoint.mysql",
-    "syncpoint.postgres",
-    "syncpoint.schema",
-    "syncpoint.testing",
-    "syncpoint.testing.conformance",
-    "syncpoint.testing.fixtures",
-    "coordinator",
-    "coordinator.barrier",
-    "coordinator.config",
-    "coordinator.errors",
-    "coordinator.model",
-    "coordinator.participant",
-    "coordinator.testing",
-    "coordinator.testing.fixtures",
-    "participants.conformance",
-    "participants.http",
-    "participants.kafka",
-    "participants.kafka.embedded",
-    "participants.memory",
-    "participants.postgres",
-    "participants.postgres.embedded",
-    "saga",
-    "saga.handles",
-    "coordinator.blocking:BlockingCoordinator",
-    "coordinator.cli:main",
-    "coordinator.context:current",
-    "coordinator.context:required",
-    "coordinator.failpoint:install",
-    "coordinator.failpoint:reach",
-    "coordinator.metrics:Metrics",
-    "coordinator.recovery:Round",
-    "coordinator.scope:Scope",
-    "coordinator.tracing:install",
-)
-"""Public modules, and single public names as `module:name`.
-
-A path of 0.1.0 also stands for the path below `syncpoint` that the same module has in a release.
-"""
-FROZEN = (
-    "coordinator.barrier",
-    "coordinator.config",
-    "coordinator.errors",
-    "coordinator.model",
-    "coordinator.participant",
-)
-"""Public modules that gain no public names after 0.6.0, because they also define internal ones.
-
-A later name becomes public when a module of the API reference exports it, and is recorded there.
-"""
-IMPORTABLE = (
-    "coordinator.cli:app",
-    "coordinator.log.etcd",
-    "coordinator.log.sqlite",
-    "participants.kafka.cluster",
-    "syncpoint.coordinator.log.consul",
-    "syncpoint.coordinator.log.paxos",
-    "syncpoint.coordinator.log.postgresql",
-    "syncpoint.coordinator.log.zookeeper",
-)
-"""Exported but undocumented: the names stay importable, and their members are internal."""
 NOT_CONSTRUCTED = frozenset(
-    {"BlockingCoordinator", "Crash", "Fault", "GlobalTransaction", "Lock", "Round", "Scope"}
+    {"BlockingCoordinator", "Crash", "Fault", "GlobalTransaction", "Lock"}
     | {"EnlistmentHandle", "SweepResult", "TransactionScope"}
 )
 """Classes that only Syncpoint instantiates, so their constructors are internal."""
-OFFERED_MEMBERS = {
-    "Coordinator.measures": (
-        *("actions", "actions_ending", "ended", "heuristics", "log", "log_failures", "phases"),
-        *("quarantined", "recovered", "sweep_failures", "sweeps"),
-    ),
-    "Sagas.saga()": ("start", "with_id"),
-    "Sagas.step()": ("compensation",),
-}
-"""Returned objects whose other members only connect them to the engine."""
 VALUE = "a value"
 _PLAIN = (str, int, float, bool, bytes, type(None))
 
@@ -114,31 +33,10 @@ _PLAIN = (str, int, float, bool, bytes, type(None))
 # Importable names.
 
 
-def discover(entries: Iterable[str]) -> Iterator[str]:
-    """Yield `module:name` for every name of the entries, under each of its import paths."""
-    for entry in entries:
-        path, _, single = entry.partition(":")
-        try:
-            module = importlib.import_module(path)
-        except ModuleNotFoundError as error:
-            if path.startswith("syncpoint") and error.name in ("syncpoint", path):
-                continue  # added by a later release
-            raise
-        paths = [path]
-        if importlib.util.find_spec("syncpoint") and not path.startswith("syncpoint"):
-            moved = module.__name__.startswith("syncpoint.")
-            paths.append(module.__name__ if moved else f"syncpoint.{path}")
-            module = importlib.import_module(paths[-1])
-        for name in [single] if single else exported_names(module):
-            if path not in FROZEN or f"{path}:{name}" in _recorded_names():
-                yield from (f"{module_path}:{name}" for module_path in paths)
-
-
-@cache
-def _recorded_names() -> frozenset[str]:
-    """Return `module:name` for every name in the record of any release."""
-    records = Path(__file__).parent.glob("*/surface.json")
-    return frozenset(name for path in records for name in json.loads(path.read_text())["names"])
+def discover(modules: Iterable[str]) -> Iterator[str]:
+    """Yield `module:name` for every name that the modules export."""
+    for path in modules:
+        yield from (f"{path}:{name}" for name in exported_names(importlib.import_module(path)))
 
 
 def exported_names(module: ModuleType) -> list[str]:
@@ -208,7 +106,7 @@ def describe(value: Any) -> Any:
 
 def members(cls: type) -> dict[str, Any]:
     """Describe the public methods, properties and instance attributes that Syncpoint defines."""
-    bases = [base for base in cls.__mro__ if base.__module__.partition(".")[0] in PACKAGES]
+    bases = [base for base in cls.__mro__ if base.__module__.partition(".")[0] == "syncpoint"]
     names = {name for base in bases for name in (*vars(base), *_instance_attributes(base))}
     return {
         name: describe(getattr(cls, name, None))
@@ -259,14 +157,14 @@ class _DefaultRepr:
 # Objects that public names return. Their classes have no public import path.
 
 
-def returned() -> dict[str, Any]:
-    """Describe the members of returned objects, by the expression that yields them."""
-    from coordinator import Coordinator
-    from participants.http import Services
-    from participants.kafka import Kafka
-    from participants.memory import Memory
-    from participants.postgres import PostgreSQL
-    from saga import Sagas
+def find_returned_classes() -> dict[str, type]:
+    """Return the classes of returned objects, by the expression that yields them."""
+    from syncpoint import Coordinator, Sagas
+    from syncpoint.http import Services
+    from syncpoint.kafka import Kafka
+    from syncpoint.mysql import MySQL
+    from syncpoint.postgres import PostgreSQL
+    from syncpoint.testing import Memory
 
     async def function() -> None: ...
 
@@ -276,37 +174,23 @@ def returned() -> dict[str, Any]:
     kafka = Kafka("kafka", "127.0.0.1:1")
     postgres = PostgreSQL("postgres", "postgresql://127.0.0.1:1/none")
     services = Services("services", ["http://127.0.0.1:1"], secret="0123456789abcdef")
-    classes: dict[str, Callable[[], type]] = {
-        "Coordinator.measures": lambda: type(coordinator.measures),
-        "Coordinator.lock()": lambda: type(coordinator.lock("name")),
-        "Coordinator.blocking.lock()": lambda: type(coordinator.blocking.lock("name")),
-        "Kafka.blocking": lambda: type(kafka.blocking),
-        "Kafka.create_batch()": lambda: _return_class(Kafka.create_batch),
-        "Memory.blocking": lambda: type(Memory("memory").blocking),
-        "MySQL.blocking": _blocking_mysql_class,
-        "PostgreSQL.blocking": lambda: type(postgres.blocking),
-        "Sagas.barrier()": lambda: _return_class(Sagas.barrier),
-        "Sagas.blocking": lambda: type(sagas.blocking),
-        "Sagas.lock()": lambda: _return_class(Sagas.lock),
-        "Sagas.saga()": lambda: type(sagas.saga(name="saga")(function)),
-        "Sagas.step()": lambda: type(sagas.step(name="step")(function)),
-        "Services.blocking": lambda: type(services.blocking),
+    mysql = MySQL("mysql", "mysql://app@127.0.0.1:1/none")
+    return {
+        "Coordinator.blocking": type(coordinator.blocking),
+        "Coordinator.lock()": type(coordinator.lock("name")),
+        "Coordinator.blocking.lock()": type(coordinator.blocking.lock("name")),
+        "Kafka.blocking": type(kafka.blocking),
+        "Kafka.create_batch()": _return_class(Kafka.create_batch),
+        "Memory.blocking": type(Memory("memory").blocking),
+        "MySQL.blocking": type(mysql.blocking),
+        "PostgreSQL.blocking": type(postgres.blocking),
+        "Sagas.barrier()": _return_class(Sagas.barrier),
+        "Sagas.blocking": type(sagas.blocking),
+        "Sagas.lock()": _return_class(Sagas.lock),
+        "Sagas.saga()": type(sagas.saga(name="saga")(function)),
+        "Sagas.step()": type(sagas.step(name="step")(function)),
+        "Services.blocking": type(services.blocking),
     }
-    descriptions = {}
-    for expression, find_class in classes.items():
-        try:
-            described = members(find_class())
-        except (AttributeError, ImportError):
-            continue  # not in this version; the comparison reports it if a release had it
-        offered = OFFERED_MEMBERS.get(expression, described)
-        descriptions[expression] = {name: described[name] for name in offered if name in described}
-    return {expression: offered for expression, offered in descriptions.items() if offered}
-
-
-def _blocking_mysql_class() -> type:
-    from syncpoint.mysql import MySQL
-
-    return type(MySQL("mysql", "mysql://app@127.0.0.1:1/none").blocking)
 
 
 def _return_class(function: Any) -> Any:
@@ -323,7 +207,7 @@ def commands() -> dict[str, Any]:
     """Describe every command's arguments, and its options under each spelling."""
     from typer.main import get_command
 
-    from coordinator.cli import app
+    from syncpoint._operations.cli import app
 
     descriptions: dict[str, Any] = {}
 
@@ -363,8 +247,8 @@ def _choices(annotation: Any) -> list[str]:
 
 def metrics() -> dict[str, str]:
     """Return the type and labels of every metric. An added label would split existing series."""
-    from coordinator import Coordinator
-    from coordinator.metrics import Metrics
+    from syncpoint import Coordinator
+    from syncpoint.coordinator.metrics import Metrics
 
     families = Metrics(Coordinator("memory:", cluster="surface")).collect()
     # A family without samples shows its labels nowhere else.
@@ -381,15 +265,10 @@ def installed() -> dict[str, Any]:
 
 
 def main() -> None:
-    if len(sys.argv) > 1:
-        recorded = json.loads(Path(sys.argv[1]).read_text())
-        names, importable = recorded["names"], recorded["importable"]
-    else:
-        names, importable = discover(PUBLIC), discover(IMPORTABLE)
+    names = json.loads(Path(sys.argv[1]).read_text())["names"]
     surface = {
         "names": describe_names(resolve(names)),
-        "importable": list(resolve(importable)),
-        "returned": returned(),
+        "returned": {name: members(cls) for name, cls in find_returned_classes().items()},
         "commands": commands(),
         "metrics": metrics(),
         "installed": installed(),

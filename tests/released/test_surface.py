@@ -1,4 +1,4 @@
-"""The public API of every release still exists; `docs/operations/upgrading.md` defines it."""
+"""The public API of the latest release still exists; `docs/operations/upgrading.md` defines it."""
 
 from __future__ import annotations
 
@@ -19,92 +19,59 @@ from tests.released.record_surface import (
     observe_text,
 )
 from tests.released.surface_pages import generated_pages
-from tests.released.versions import (
-    COMMITS,
-    RELEASE_0_1_0,
-    RELEASE_0_2_0,
-    RELEASE_0_3_0,
-    RELEASE_0_6_0,
-)
+from tests.released.versions import RELEASE_0_9_0
 
+RECORD = RELEASE_0_9_0 / "surface.json"
 OPEN = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 OPENAPI_PROSE = ("description", "summary", "title", "version")
-OPTIONAL_VERSION = {
-    f'schemas {request} required has no "version" any more': "a dry run may omit it"
-    for request in ("Ask", "AskResolve", "AskSkip")
-}
-EXEMPT = {
-    RELEASE_0_1_0: {
-        **OPTIONAL_VERSION,
-        "names saga:Sagas blocking was (self, handle), and is a value": (
-            "it is now an object that can be called as before"
-        ),
-    },
-    RELEASE_0_2_0: OPTIONAL_VERSION,
-    RELEASE_0_3_0: {
-        **OPTIONAL_VERSION,
-        "had failure_detection_timeout=1.0": "the old default repeated the steps of live processes",
-    },
-}
-"""The ends of reported differences that break no program, each with the reason."""
-
-releases = pytest.mark.parametrize("release", COMMITS, ids=lambda release: release.name)
+BREAKS: tuple[str, ...] = ()
+"""The ends of the differences that the upgrade guide lists."""
 
 
-def differences(release: Path, observed: dict[str, Any]) -> list[str]:
-    """Compare the observed parts of an API with the same parts of a release."""
-    recorded = json.loads((release / "surface.json").read_text())
+def differences(observed: dict[str, Any]) -> list[str]:
+    """Compare the observed parts of an API with the same parts of the release."""
+    recorded = json.loads(RECORD.read_text())
     reports = incompatibilities({part: recorded[part] for part in observed}, observed)
-    return [report for report in reports if not report.endswith(tuple(EXEMPT.get(release, ())))]
+    return [report for report in reports if not report.endswith(BREAKS)]
 
 
-def assert_compatible(release: Path, observed: dict[str, Any]) -> None:
-    reports = differences(release, observed)
-    assert not reports, "\n".join([f"the public API of {release.name} must stay:", *reports])
+def assert_compatible(observed: dict[str, Any]) -> None:
+    reports = differences(observed)
+    assert not reports, "\n".join(["the public API of 0.9.0 must stay:", *reports])
 
 
-@releases
-def test_names_commands_and_metrics(release: Path, present: Path, tmp_path: Path) -> None:
-    assert_compatible(release, observe_python(present, tmp_path, release / "surface.json"))
+def test_names_commands_and_metrics(present: Path, tmp_path: Path) -> None:
+    assert_compatible(observe_python(present, tmp_path, RECORD))
 
 
 @pytest.mark.parametrize("observe", [observe_json, observe_daemon])
 def test_output_of_commands_and_daemon(observe, present: Path, tmp_path: Path) -> None:
-    observed = observe(present, tmp_path)
-    for release in COMMITS:
-        assert_compatible(release, observed)
+    assert_compatible(observe(present, tmp_path))
 
 
 def test_log_events_configuration_keys_and_variables(present: Path) -> None:
-    observed = observe_text(present, generated_pages())
-    for release in COMMITS:
-        assert_compatible(release, observed)
+    assert_compatible(observe_text(present, generated_pages()))
 
 
-def test_new_name_is_recorded_only_if_the_reference_has_it(v0_6_0: Path, tmp_path: Path) -> None:
-    later = shutil.copytree(v0_6_0, tmp_path / "later", symlinks=True)
-    additions = {
-        f"coordinator/{module}.py": "class Detail: ...\nclass Offered: ..."
-        for module in ("barrier", "config", "errors", "model", "participant")
-    }
-    additions["adapter.py"] = "from .coordinator.model import Offered\n__all__ += ['Offered']"
-    for file, code in additions.items():
-        with (later / "syncpoint" / file).open("a") as source:
-            source.write(f"{code}\n")
-    recorded = json.loads((RELEASE_0_6_0 / "surface.json").read_text())["names"]
-    observed = observe_python(later, tmp_path)["names"]
-    assert observed.keys() == {*recorded, "syncpoint.adapter:Offered"}
+def test_record_has_only_names_that_the_manual_shows() -> None:
+    names = json.loads(RECORD.read_text())["names"]
+    assert "syncpoint:LockTimeout" in names and "syncpoint:LockNotTaken" not in names
+    members = names["syncpoint:Coordinator"]
+    assert "transactional" in members and "engine" not in members
 
 
 PLANTED = (
-    # The text that is replaced throughout release 0.2.0, its replacement, and the expected report.
-    (r"\bcheck_rolls_back\b", "check_undo", "participants.conformance:check_rolls_back is gone"),
-    (r"\bZooKeeperLog\b", "ZkLog", 'importable has no "syncpoint.coordinator.log.zookeeper:'),
+    # The text that is replaced throughout release 0.9.0, its replacement, and the expected report.
+    (r"\bcheck_rolls_back\b", "check_undo", "testing.conformance:check_rolls_back is gone"),
     (r"\bdef with_id\b", "def named", "returned Sagas.saga() with_id is gone"),
     (r"\bdef from_config\b", "def load", "names syncpoint:Coordinator from_config is gone"),
     (r"self\.left = left", "self.rest = left", "syncpoint:CompensationFailed left is gone"),
     (r"\bbarrier\(connection: ", "barrier(conn: ", "lra:barrier(conn) has no connection"),
-    (r"NeverPossible\(Exception", "NeverPossible(BaseException", 'caught as has no "Exception"'),
+    (
+        r"PermanentFailure\(Exception",
+        "PermanentFailure(BaseException",
+        'caught as has no "Exception"',
+    ),
     (r"saga_threads: int = 100", "saga_threads: int = 99", "had saga_threads=100"),
     (r"\bopen_lra\b", "public_lra", 'configuration [serve] has no "open_lra"'),
     (r"\blinger_ms\b", "delay_ms", 'configuration Kafka has no "linger_ms"'),
@@ -124,8 +91,8 @@ PLANTED = (
 )
 
 
-def test_planted_breaks_of_each_kind_are_reported(v0_2_0: Path, tmp_path: Path) -> None:
-    broken = shutil.copytree(v0_2_0, tmp_path / "broken", symlinks=True)
+def test_planted_breaks_of_each_kind_are_reported(v0_9_0: Path, tmp_path: Path) -> None:
+    broken = shutil.copytree(v0_9_0, tmp_path / "broken", symlinks=True)
     for path in (*broken.rglob("*.py"), *broken.glob("*.dist-info/METADATA")):
         text = original = path.read_text("utf-8")
         for pattern, replacement, _ in PLANTED:
@@ -134,13 +101,13 @@ def test_planted_breaks_of_each_kind_are_reported(v0_2_0: Path, tmp_path: Path) 
         if text != original:  # the other files keep their bytecode
             path.write_text(text, "utf-8")
     observed = {
-        **observe_python(broken, tmp_path, RELEASE_0_2_0 / "surface.json"),
+        **observe_python(broken, tmp_path, RECORD),
         **observe_json(broken, tmp_path / "commands"),
         **observe_daemon(broken, tmp_path / "daemon"),
         **observe_text(broken, generated_pages()),
     }
-    assert observed.keys() == json.loads((RELEASE_0_2_0 / "surface.json").read_text()).keys()
-    reports = "\n".join(differences(RELEASE_0_2_0, observed))
+    assert observed.keys() == json.loads(RECORD.read_text()).keys()
+    reports = "\n".join(differences(observed))
     assert [expected for *_, expected in PLANTED if expected not in reports] == []
 
 

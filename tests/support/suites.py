@@ -50,7 +50,7 @@ MAIN = (
     "faults/crash/test_saga_crash.py",
     "faults/crash/test_shared_log_crash.py",
     # The latest release
-    "released/test_data_0_8_0.py",
+    "released/test_data_0_9_0.py",
     # Interfaces
     "integration/conformance/test_freeze.py",
     "integration/conformance/test_journal.py",

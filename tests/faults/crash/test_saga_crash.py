@@ -9,14 +9,13 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Iterable
-from pathlib import Path
 
 import pytest
 
 from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.worker.steps.step_context import StepContext
-from tests.faults.crash.fork_server import ForkedProcess, ForkServer
-from tests.faults.crash.harness import CrashHarness, two_servers
+from tests.faults.crash.fork_server import ForkedProcess
+from tests.faults.crash.harness import CrashHarness
 from tests.faults.crash.matrix import Scenario
 from tests.faults.crash.process import Plan
 from tests.faults.crash.saga_shop import EFFECTS, Shop, read_effects
@@ -158,15 +157,3 @@ async def test_saga_torture_with_aimed_aborts_finds_no_violation(
         orders, _, aborts = await sagas.run(crash_harness, log, CONTESTED)
     assert check(orders) + check_aborts(aborts) == []
     assert {abort.status for abort in aborts} == {"aborted", "committed"}
-
-
-@pytest.mark.long
-async def test_saga_torture_finds_overwritten_abort_in_0_6_0(tmp_path: Path) -> None:
-    with (
-        two_servers() as servers,
-        start_log("postgresql") as log,
-        ForkServer(tmp_path, "0.6.0") as fork_server,
-    ):
-        harness = CrashHarness(servers, fork_server, tmp_path)
-        _, _, aborts = await sagas.run(harness, log, CONTESTED)
-    assert any("returned aborted" in violation for violation in check_aborts(aborts))

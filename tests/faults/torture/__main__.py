@@ -2,7 +2,7 @@
 
     python -m tests.faults.torture --minutes 3 [--seed 7] [--clients 32] [--kafka] [--store etcd]
         [--outbox] [--direct] [--planted no-fence] [--mysql mariadb] [--no-snapshots]
-        [--release 0.6.0]
+        [--release 0.9.0]
     python -m tests.faults.torture check FOLDER
 
 The first form runs it and prints the result; Ctrl-C ends the faults early and checks the run so
@@ -64,7 +64,7 @@ def main() -> int:
     )
     parser.add_argument("--no-snapshots", action="store_true", help="run without readers")
     parser.add_argument(
-        "--release", default="", help="run the clients on a recorded release, from 0.6.0"
+        "--release", choices=["0.9.0"], default="", help="run the clients on this release"
     )
     parser.add_argument("--every", type=float, help="seconds from fault to fault")
     parser.add_argument("--longest", type=float, help="seconds of a fault at most")

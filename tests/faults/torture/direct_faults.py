@@ -44,7 +44,7 @@ async def disrupt_claims(scene: FaultContext) -> str:
 
 
 async def run_old_relay(scene: FaultContext) -> str:
-    """Run a relay of 0.8.0 for a while. It never stands by, so it would take most rows."""
+    """Run a relay of 0.9.0 for a while, and stop or kill it."""
     async with running_old_relay(scene.stage.folder / "syncpoint.toml") as relay:
         await relay.wait_for("syncpoint:")
         await scene.wait(OLD_RELAY_SECONDS)
@@ -52,12 +52,12 @@ async def run_old_relay(scene: FaultContext) -> str:
             return f"not possible just now: {relay.output}"
         relay.process.send_signal(scene.draw.choice((signal.SIGTERM, signal.SIGKILL)))
         await holds_within(lambda: relay.process.returncode is not None, OLD_RELAY_SECONDS)
-    return f"it met an intent: {'0.9.0 or later' in relay.output}"
+    return f"it exited with {relay.process.returncode}"
 
 
 KINDS: dict[str, Kind] = {
     "kill in direct round": kill_in_round,
     "pause in direct round": pause_in_round,
     "disrupt claims": disrupt_claims,
-    "relay of 0.8.0": run_old_relay,
+    "relay of 0.9.0": run_old_relay,
 }

@@ -97,13 +97,13 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def consumes(self) -> bool:
-        """Whether the clients also consume the topic, in batches, which 0.6.0 lacks."""
-        return self.kafka and not self.outbox and self.release != "0.6.0"
+        """Whether the clients also consume the topic, in batches."""
+        return self.kafka and not self.outbox
 
     @property
     def passes_connections(self) -> bool:
-        """Whether some operations use `send(connection=...)`, which recorded releases lack."""
-        return self.outbox and not self.release
+        """Whether some operations use `send(connection=...)`."""
+        return self.outbox
 
     @property
     def processes(self) -> int:

@@ -335,7 +335,7 @@ def main() -> int:
     parser.add_argument("--aimed-aborts", type=float, default=0.2, help="the share of the steps")
     parser.add_argument("--log", default="sqlite", help="or postgresql, etcd, paxos and so on")
     parser.add_argument(
-        "--release", default="", help="run the processes on a recorded release, from 0.6.0"
+        "--release", choices=["0.9.0"], default="", help="run the processes on this release"
     )
     options = vars(parser.parse_args())
     log_kind = options.pop("log")

@@ -11,7 +11,7 @@ from tests.faults.torture.failover.run import Options, run
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("setup", "beside"), [("participant", None), ("separate", "0.3.0")])
+@pytest.mark.parametrize(("setup", "beside"), [("participant", None), ("separate", "0.9.0")])
 def test_failover_torture_finds_no_violation(setup, beside, tmp_path):
     faults = ("kill-commit", "promote-cut-off")
     options = Options(setup=setup, seed=1, seconds=0, faults=faults, beside=beside)

@@ -17,7 +17,7 @@ from syncpoint.http import Services
 from syncpoint.kafka import Kafka
 from syncpoint.postgres import PostgreSQL
 from tests.released.processes import Process
-from tests.released.versions import RELEASE_0_3_0, install_release
+from tests.released.versions import RELEASE_0_9_0, install_release
 from tests.support.participants.http.services import SECRET, SETTINGS, Payments, serving
 from tests.support.servers.postgres import new_log, query
 from tests.support.waiting import until
@@ -154,9 +154,9 @@ async def test_snapshot_is_exact_beside_last_resource(log, urls, broker, topic):
             await check_totals(log, urls)
 
 
-async def test_snapshot_is_exact_beside_release_0_3_0(log, urls, tmp_path):
-    """The old process ignores a SQLite log's pause. Killing it may leave branches in doubt."""
-    release = await asyncio.to_thread(install_release, RELEASE_0_3_0)
+async def test_snapshot_is_exact_beside_release_0_9_0(log, urls, tmp_path):
+    """Killing the old process may leave branches in doubt."""
+    release = await asyncio.to_thread(install_release, RELEASE_0_9_0)
     for _ in range(2):
         with Process(release, "-c", OLD_WRITER, log, *urls, cwd=tmp_path, variables={}):
             await check_totals(log, urls)

@@ -177,14 +177,6 @@ def test_torture_with_aimed_aborts_finds_no_violation(store: str, kind: str) -> 
 
 
 @pytest.mark.long
-def test_torture_finds_overwritten_abort_in_0_6_0() -> None:
-    options = msgspec.structs.replace(CONTESTED, store="postgresql", release="0.6.0")
-    directory, report, message = run_torture(options, [SLOW_FLUSHES], violated="I4", committed=200)
-    assert any("was said aborted" in violation.detail for violation in report.violations), message
-    shutil.rmtree(directory)
-
-
-@pytest.mark.long
 def test_torture_finds_planted_bug_in_mysql_adapter() -> None:
     options = msgspec.structs.replace(
         OPTIONS, seconds=15.0, interval=(0.6, 1.2), mysql=MARIADB, planted_bug=True

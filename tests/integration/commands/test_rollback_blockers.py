@@ -55,10 +55,10 @@ def test_command_prints_count_example_and_fix(log, tmp_path, capsys):
     asyncio.run(enqueue_for_later(Coordinator(log, cluster="shop")))
     for text in ("v0.3", "0.3.0", " V0.3.0"):
         assert check(text) == (0, "Nothing in the log blocks a rollback to 0.3.0.")
-    for text in ("", "0", "0.3.1", __version__, "latest"):
+    for text in ("", "0", "0.3.1", "0.10", __version__, "latest"):
         code, output = check(text)
         assert code == 2
-        assert "give one of 0.8.0, 0.7.0, 0.6.0, 0.5.0, 0.4.0, 0.3.0, 0.2.0, 0.1.0" in output
+        assert "give one of 0.9.0, 0.8.0, 0.7.0, 0.6.0, 0.5.0, 0.4.0, 0.3.0, 0.2.0, 0.1.0" in output
     asyncio.run(enqueue_for_later(Coordinator(log, cluster="shop"), "[a]", "b"))
     code, output = check("0.3")
     assert code == 3 and "later time: 2, such as [a] Fix: let them end" in output
@@ -75,6 +75,7 @@ def test_command_prints_count_example_and_fix(log, tmp_path, capsys):
     assert check("0.6") == (0, "Nothing in the log blocks a rollback to 0.6.0.")
     assert check("0.7") == (0, "Nothing in the log blocks a rollback to 0.7.0.")
     assert check("0.8") == (0, "Nothing in the log blocks a rollback to 0.8.0.")
+    assert check("0.9.0") == (0, "Nothing in the log blocks a rollback to 0.9.0.")
 
 
 async def test_encoded_saga_is_inspected_with_its_key_and_listed_without(log):

@@ -1,6 +1,6 @@
 """A process that serves requests, and runs sagas, two consumer groups and the relay.
 
-It uses only the public API of 0.8.0 and the default settings. Each piece of work has a name, which
+It uses only the public API and the default settings. Each piece of work has a name, which
 selects its behavior, and which it commits as a row of the table `done`.
 
 Its argument is `Options` as JSON. It answers commands in the line protocol of `Process`.

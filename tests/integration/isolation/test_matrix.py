@@ -1,18 +1,14 @@
-"""Slow or failing work delays only the work that depends on it (I15).
-
-With SYNCPOINT_TEST_ON_RELEASE=1, the matrix runs on the recorded 0.8.0, where most rows fail.
-"""
+"""Slow or failing work delays only the work that depends on it (I15)."""
 
 from __future__ import annotations
 
-import os
 from contextlib import AsyncExitStack
 
 import pytest
 
 from tests.integration.isolation.deployment import Deployment
 from tests.integration.isolation.triggers import TRIGGERS
-from tests.released.versions import RELEASE_0_8_0, ROOT, install_release
+from tests.released.versions import ROOT
 from tests.support.marks import long_except
 from tests.support.servers.postgres import clean_database, gids, new_database, query
 
@@ -33,13 +29,11 @@ def drop_database(server, url):
 async def test_other_work_keeps_making_progress(
     trigger, postgres_servers, second_database, broker, tmp_path
 ):
-    on_release = os.environ.get("SYNCPOINT_TEST_ON_RELEASE")
-    version = install_release(RELEASE_0_8_0) if on_release else ROOT
     server, stock_server = postgres_servers
     url = new_database(server.start())
     async with AsyncExitStack() as stack:
         stack.callback(drop_database, server, url)
         stack.callback(lambda: clean_database(stock_server.start()))
-        shop = Deployment(version, tmp_path, stack, broker, url, second_database, stock_server)
+        shop = Deployment(ROOT, tmp_path, stack, broker, url, second_database, stock_server)
         await TRIGGERS[trigger](shop)
     assert not shop.failures, f"I15: {shop.failures}"

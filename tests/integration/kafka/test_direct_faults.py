@@ -17,11 +17,10 @@ import pytest
 from syncpoint import ConfigurationError
 from syncpoint.participants.kafka.relay import direct, direct_protocol
 from syncpoint.participants.kafka.relay.direct_protocol import IntentStatus, RoundProducer, Step
-from syncpoint.participants.kafka.relay.intents import DIRECT_LOG
 from tests.integration.backup.deployment import run_tool
 from tests.support.marks import long, long_except
 from tests.support.participants.kafka.billing import publish
-from tests.support.participants.kafka.commands import running_command, running_old_relay
+from tests.support.participants.kafka.commands import running_command
 from tests.support.participants.kafka.direct import (
     INTENT,
     HeldStep,
@@ -433,30 +432,6 @@ async def test_intent_with_unknown_id_stops_the_relay_until_the_fix(
 
 
 # Other releases, commands and brokers.
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("point", ["commit:before", "commit:after"])
-@pytest.mark.parametrize("server", ["stock_database", "database"])
-async def test_relay_of_0_8_0_stops_at_an_intent_until_it_is_resolved(
-    request, broker, tmp_path, relays, server, point
-):
-    site = OutboxSite(request.getfixturevalue(server), broker, tmp_path, relays)
-    site.kill_owner(point)
-    site.insert()
-    async with running_old_relay(site.write_config()) as old:
-        await old.wait_for(DIRECT_LOG)
-        assert rows(site.database) == [0, 1, 2, 3]
-        assert len(await read_written(site.servers, site.topic)) == 2
-        shop = site.shop()
-        async with shop.coordinator:  # resolve the intent, but leave the rows to the old relay
-            relay = shop.relay()
-            async with shop.coordinator.transaction():
-                batch = await relay._direct._requests.intents.find(await shop.ledger.connection())
-            assert await relay._direct.resolve(batch)
-        await until_published(site.database)
-        await old.stop()
-    await site.check()
 
 
 @pytest.mark.parametrize(

@@ -258,13 +258,10 @@ async def test_api_and_dashboard_reject_blank_filter(server: ServerHarness, blan
             assert response.status_code == 400 and f"filter {name} is empty" in response.text
 
 
-@pytest.mark.parametrize("release", ["0.1.0", "0.3.0", "0.4.0"])
 async def test_generated_client_may_send_empty_defaults(
-    server: ServerHarness, journals: JournalFile, release: str
+    server: ServerHarness, journals: JournalFile
 ) -> None:
-    surface = json.loads(
-        (Path(__file__).parents[2] / f"released/{release}/surface.json").read_bytes()
-    )
+    surface = json.loads((Path(__file__).parents[2] / "released/0.9.0/surface.json").read_bytes())
     schemas = surface["daemon"]["api"]["components"]["schemas"]
     client = server.client(server.token(Role.RESOLVER))
     for path, schema in (("transactions/abort", "AskMany"), ("sagas/cancel", "AskManySagas")):

@@ -10,9 +10,6 @@ two through pgbouncer in transaction mode. The log is on its own server with a s
 (`separate`) or in `accounts` (`participant`), both with `failover=lossless`, or on three servers
 (`paxos`). Runs share no ports or files. Faults come one at a time, until each has occurred; see
 `faults`.
-
-With `--release 0.2.0` the run fails under kill-commit, promote-cut-off, restore-leader and
-lossy-switch, which shows that those faults hit.
 """
 
 from __future__ import annotations
@@ -27,7 +24,7 @@ from pathlib import Path
 
 from tests.faults.torture.failover.run import Options, Result, available_faults, run
 from tests.faults.torture.failover.servers import SETUPS
-from tests.released.versions import RELEASE_0_2_0, RELEASE_0_3_0
+from tests.released.versions import RELEASE_0_9_0
 
 MAX_PRINTED_VIOLATIONS = 5
 
@@ -41,10 +38,10 @@ def parse_arguments() -> tuple[Options, Path | None]:
     parser.add_argument("--seed", type=int, default=random.randrange(1_000_000))
     parser.add_argument("--faults", nargs="+", metavar="FAULT", help="default: all that apply")
     parser.add_argument(
-        "--release", choices=[RELEASE_0_2_0.name], help="run the clients on this release"
+        "--release", choices=[RELEASE_0_9_0.name], help="run the clients on this release"
     )
     parser.add_argument(
-        "--beside", choices=[RELEASE_0_3_0.name], help="add a client on this release"
+        "--beside", choices=[RELEASE_0_9_0.name], help="add a client on this release"
     )
     parser.add_argument(
         "--patience",

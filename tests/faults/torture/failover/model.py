@@ -36,7 +36,7 @@ class ClientPlan(msgspec.Struct, frozen=True, kw_only=True):
         barrier_url: A direct connection to `ledger`, for saga steps behind a barrier.
         skew: Seconds added to the wall clock of the process.
         transfers_only: Run no keys, locks or sagas, which a lossy failover may repeat.
-        takes_snapshots: Also read both databases in snapshots, which no release before 0.4.0 can.
+        takes_snapshots: Also read both databases in snapshots.
         has_contention: Also define the sagas of `ContentionWorkload`.
     """
 

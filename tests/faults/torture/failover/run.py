@@ -109,9 +109,7 @@ class _Runner:
     def run_lossless_faults(self) -> None:
         with ExitStack() as stack:
             clients = [
-                self._start_client(
-                    stack, name, pooled=name != "direct", takes_snapshots=self._release is None
-                )
+                self._start_client(stack, name, pooled=name != "direct", takes_snapshots=True)
                 for name in ("direct", "pooled", "victim")
             ]
             if self._beside is not None:

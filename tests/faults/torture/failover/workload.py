@@ -1,4 +1,4 @@
-"""The operations of a client process. Except for snapshots, release 0.2.0 can run them too."""
+"""The operations of a client process. Release 0.9.0 can run them too."""
 
 from __future__ import annotations
 

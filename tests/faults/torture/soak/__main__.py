@@ -19,14 +19,13 @@ from tests.faults.torture.soak.kafka.planted import REMOVALS
 from tests.faults.torture.soak.kafka.run import soak_kafka
 from tests.faults.torture.soak.options import Options
 from tests.faults.torture.soak.run import LAYOUTS, soak
-from tests.released.versions import COMMITS, RELEASE_0_4_0
+from tests.released.versions import RELEASE_0_9_0
 from tests.support.servers.kafka_versions import VERSION, VERSIONS
 
 PROGRAM = "python -m tests.faults.torture.soak"
 
 
 def parse_options() -> Options:
-    releases = [release.name for release in COMMITS]
     parser = argparse.ArgumentParser(prog=PROGRAM, description=__doc__)
     parser.add_argument("--layout", choices=[*LAYOUTS, "kafka"], default="single")
     parser.add_argument("--log", choices=LOGS, default=LOGS[0])
@@ -35,7 +34,7 @@ def parse_options() -> Options:
     parser.add_argument("--seed", type=int, default=random.randrange(1_000_000))
     parser.add_argument(
         "--release",
-        choices=releases[releases.index(RELEASE_0_4_0.name) :],  # earlier ones have no workers
+        choices=[RELEASE_0_9_0.name],
         help="run the service, or the called services, on a recorded release",
     )
     parser.add_argument(

@@ -148,8 +148,6 @@ class Plan(msgspec.Struct, frozen=True):
     loop: str
     """The loop that it runs beside its requests: `relay`, `consumer` or an empty string."""
     creates_tables: bool
-    can_park: bool
-    """Whether its version has the option `exhausted`."""
     extra_participant: str
     """The name of a participant that no other process has, or an empty string."""
 

@@ -59,5 +59,5 @@ async def running_command(
 
 
 def running_old_relay(config: Path):
-    """Run the relay of 0.8.0 for the participant `events`. It cannot finish a direct round."""
-    return running_command(config, "outbox", "relay", "events", release=versions.RELEASE_0_8_0)
+    """Run the relay of 0.9.0 for the participant `events`."""
+    return running_command(config, "outbox", "relay", "events", release=versions.RELEASE_0_9_0)

@@ -11,6 +11,7 @@ from syncpoint.coordinator.members.releases import (
     all_support,
     describe_release,
     release_supports,
+    sort_releases,
     supports,
 )
 from syncpoint.coordinator.version import RELEASE
@@ -31,7 +32,7 @@ UNKNOWN_NAMES = ("0.3.0", "0.4.1", "0.5.0rc1", "0.40.0", "99.0.0", "main")
     ],
 )
 def test_member_lacks_a_feature_only_if_its_release_is_missing_or_known_to(feature, lacking):
-    names = ("", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", RELEASE, *UNKNOWN_NAMES)
+    names = ("", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", RELEASE, *UNKNOWN_NAMES)
     members = [Heartbeat(1, 1, release=name) for name in names]
     assert [member.release for member in members if not supports(member, feature)] == lacking
 
@@ -62,6 +63,15 @@ def test_all_support_fails_for_one_older_or_unreadable_member():
 def test_table_adds_every_feature_between_the_first_and_the_running_release():
     assert [feature for feature in Feature if release_supports("0.1.0", feature)] == []
     assert [feature for feature in Feature if not release_supports(RELEASE, feature)] == []
+
+
+def test_releases_are_sorted_as_numbers():
+    names = ["unknown", "0.2.0 or 0.3.0", "0.9.0", "0.9.2", "0.9.10", "0.10.0", "1.0.0"]
+    assert sort_releases(reversed(names)) == names
+
+
+def test_table_is_sorted_and_ends_with_the_running_release():
+    assert sort_releases([RELEASE, *EARLIER_RELEASES]) == [*EARLIER_RELEASES, RELEASE]
 
 
 def test_table_has_every_recorded_release():

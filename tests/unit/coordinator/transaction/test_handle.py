@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import json
 from typing import get_type_hints
 from unittest.mock import PropertyMock, patch
 
@@ -13,8 +12,6 @@ from syncpoint import GlobalTransaction, TransactionAborted, adapter, testing
 from syncpoint.coordinator.transaction import context
 from syncpoint.coordinator.transaction.scope import BlockingTransactionScope, TransactionScope
 from syncpoint.participants.conformance import TrialTransaction, binding
-from tests.released.surface import members
-from tests.released.versions import COMMITS
 from tests.support.virtual_time import virtual_clock
 
 pytestmark = virtual_clock
@@ -35,21 +32,6 @@ def test_public_annotations_name_the_handle(function) -> None:
 
 def test_annotation_of_current_names_the_handle() -> None:
     assert get_type_hints(context.current)["return"] == GlobalTransaction | None
-
-
-@pytest.mark.parametrize(
-    ("path", "cls"),
-    [
-        ("syncpoint:GlobalTransaction", GlobalTransaction),
-        ("syncpoint.adapter:Transaction", adapter.Transaction),
-        ("participants.conformance:TrialTransaction", TrialTransaction),
-    ],
-)
-def test_class_has_exactly_the_released_members(path: str, cls: type) -> None:
-    *_, latest = COMMITS
-    released = json.loads((latest / "surface.json").read_text())["names"][path]
-    released.pop("call", None)
-    assert members(cls) == released
 
 
 async def test_released_properties_stay_read_only() -> None:

@@ -221,7 +221,7 @@ class KafkaEnvironment:
         """Write the shop's configuration for `syncpoint outbox relay`, without direct rounds."""
         config = self.folder / "relay.toml"
         config.touch(0o600)
-        # 0.8.0 lacks `failover=follow`, and without an option takes a switchover for a restore.
+        # Without a `failover` option, the relay would take a switchover for a restore.
         config.write_text(
             f"cluster = 'shop'\nlog = '{self.shop.url}?failover=lossless'\n"
             f"[participants.shop]\nkind = 'postgresql'\nurl = '{self.shop.url}'\n"

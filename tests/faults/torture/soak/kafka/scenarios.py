@@ -126,7 +126,7 @@ async def disrupt_direct_rounds(
 
 
 async def run_old_relay(stage: KafkaEnvironment) -> None:
-    """Run a relay of 0.8.0 beside the shop's, and kill it."""
+    """Run a relay of 0.9.0 beside the shop's, and kill it."""
     async with running_old_relay(stage.write_relay_config()) as relay:
         await relay.wait_for("relay of events is open")
         await pace(OLD_RELAY_SECONDS)

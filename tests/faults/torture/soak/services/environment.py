@@ -123,7 +123,7 @@ class ReplicaSlot(SoakSlot):
     def __init__(self, stage: ServicesEnvironment, service: str, number: int) -> None:
         super().__init__(stage, service, number, [service])
         if service == ORDERS:
-            self.release = None  # no recorded release has `sagas.remote`
+            self.release = None  # only the called services run on a release
         self.config: dict[str, object] = {
             "secret": stage.secret,
             "has_new_fields": False,
@@ -142,7 +142,6 @@ class ReplicaSlot(SoakSlot):
         database = stage.login_url(self.kind, stage.databases[self.kind])
         config = {
             **self.config,
-            "can_park": self.release is None,
             "log": self.networks[LOG].url(log),
             "database": self.networks[self.kind].url(database),
         }

@@ -1,4 +1,4 @@
-"""The payment service. It shares no code with the others, and also runs on 0.5.0."""
+"""The payment service. It shares no code with the others, and also runs on 0.9.0."""
 
 from __future__ import annotations
 
@@ -21,8 +21,7 @@ database = PostgreSQL("db", config["database"], pool_size=config["pool_size"])
 coordinator = Coordinator(
     config["log"], cluster="shop", participants=[database], settings=Settings(**config["settings"])
 )
-parking = {"exhausted": "park"} if config["can_park"] else {}
-sagas = Sagas(coordinator, service="payments", attempts=config["attempts"], **parking)
+sagas = Sagas(coordinator, service="payments", attempts=config["attempts"], exhausted="park")
 
 
 @asynccontextmanager

@@ -29,7 +29,7 @@ from tests.faults.torture.soak.overview import IN_DOUBT, Expectation
 from tests.faults.torture.soak.services.environment import ServicesEnvironment
 from tests.faults.torture.soak.services.workload import ServicesWorkload
 from tests.faults.torture.soak.workload import CYCLE_SECONDS
-from tests.released.versions import RELEASE_0_5_0, install_release
+from tests.released.versions import RELEASE_0_9_0, install_release
 from tests.support.waiting import until
 
 OUTAGE_SECONDS = RECOVERY_BOUND + 2
@@ -90,9 +90,9 @@ async def new_fields(service: str, stage: ServicesEnvironment) -> AsyncIterator[
 
 
 async def run_old_release(service: str, workload: ServicesWorkload) -> None:
-    """Roll a service back to 0.5.0, and then upgrade it again."""
+    """Roll a service back to 0.9.0, and then upgrade it again."""
     stage = workload.stage
-    for release in (await asyncio.to_thread(install_release, RELEASE_0_5_0), stage.release):
+    for release in (await asyncio.to_thread(install_release, RELEASE_0_9_0), stage.release):
         for slot in stage.replicas(service):
             slot.release = release
         await deploy(stage, service)

@@ -1,4 +1,4 @@
-"""The stock service. It shares no code with the others, and also runs on 0.5.0."""
+"""The stock service. It shares no code with the others, and also runs on 0.9.0."""
 
 from __future__ import annotations
 

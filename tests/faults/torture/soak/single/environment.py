@@ -88,7 +88,6 @@ class ServiceSlot(SoakSlot):
             has_outbox=self.kind != "consumer" and self not in stage.oldest[1:3],
             loop=self.kind if self in stage.healthy else "",
             creates_tables=self is stage.oldest[0],
-            can_park=self.release is None,
             extra_participant=self.extra_participant,
         )
 

@@ -133,7 +133,6 @@ coordinator = Coordinator(
 sagas = Sagas(coordinator, service="shop")
 payments = sagas.limit("payments", concurrency=PAYMENT_LIMIT)
 contention = ContentionWorkload(coordinator, sagas, ledger, plan.name)
-parking = {"exhausted": "park"} if plan.can_park else {}
 
 
 async def write_effect(database: PostgreSQL, work: str, name: str) -> None:
@@ -226,7 +225,7 @@ async def note_charge(work: str) -> None:
     await write_effect(ledger, work, "charged")
 
 
-@sagas.step(transactional=True, pivot=True, **parking)
+@sagas.step(transactional=True, pivot=True, exhausted="park")
 async def confirm_purchase(work: str) -> None:
     await write_effect(accounts, work, "confirmed")
     connection = await ledger.connection()
