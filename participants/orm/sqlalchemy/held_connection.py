@@ -17,8 +17,8 @@ from sqlalchemy import Connection, Engine
 
 from syncpoint.coordinator.runtime.log_setup import emit
 
-from . import sqlalchemy_compat
 from .local_settings import build_settings, use_driver
+from .participant_pool import is_defined_in, sets_up_connections
 from .shared_connection import LIBPQ_IDLE
 from .state import LocalSettings, ORMConnectionState
 
@@ -111,12 +111,7 @@ def _may_have_engine_path(held: Connection) -> bool:
     statements = history.statements if (history := ORMConnectionState.of(held).history) else None
     if any("search_path" in statement.lower() for statement, _ in statements or ()):
         return False
-    pool = held.engine.pool
-    listeners = (*pool.dispatch.connect, *held.dialect.dispatch.do_connect)
-    built_in = ("sqlalchemy.engine.", "sqlalchemy.util.", "syncpoint.")
-    return sqlalchemy_compat.has_custom_creator(pool) or not all(
-        is_defined_in(each, *built_in) for each in listeners
-    )
+    return sets_up_connections(held.engine)
 
 
 def _read_state(cursor: Any) -> _State:
@@ -128,10 +123,6 @@ def _is_idle(driver: Any) -> bool:
     if hasattr(driver, "is_in_transaction"):  # asyncpg
         return not driver.is_in_transaction()
     return bool(driver.info.transaction_status == LIBPQ_IDLE)
-
-
-def is_defined_in(listener: object, *packages: str) -> bool:
-    return str(getattr(listener, "__module__", "")).startswith(packages)
 
 
 def _is_read_only(bind: Connection | Engine) -> bool:

@@ -154,6 +154,19 @@ def get_own_pool(engine: Engine) -> Pool:
     return engine.pool
 
 
+def sets_up_connections(engine: Engine) -> bool:
+    """Return True if the application's code runs on each new connection, and so may send a SET."""
+    listeners = (*engine.pool.dispatch.connect, *engine.dialect.dispatch.do_connect)
+    built_in = ("sqlalchemy.engine.", "sqlalchemy.util.", "syncpoint.")
+    return sqlalchemy_compat.has_custom_creator(engine.pool) or not all(
+        is_defined_in(each, *built_in) for each in listeners
+    )
+
+
+def is_defined_in(listener: object, *packages: str) -> bool:
+    return str(getattr(listener, "__module__", "")).startswith(packages)
+
+
 def _recreate(pool: Pool, size: int) -> Pool:
     """Copy a pool, with room for at least `size` connections."""
 

@@ -9,7 +9,7 @@ import asyncio
 import gc
 import threading
 import weakref
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
 
@@ -122,11 +122,18 @@ async def test_session_that_has_read_joins_at_its_first_use(make, is_second):
 
 
 @on("psycopg")
-async def test_change_without_any_statement_is_committed(app):
+async def test_change_without_any_statement_joins(app):
     app.query("INSERT INTO note VALUES (1, '')")
     session = app.sessions()
     note = await app.outside(lambda: session.get(Note, 1))
-    await app.run(lambda: setattr(note, "body", "changed"))
+    with pytest.raises(TransactionAborted, match="uncommitted changes to Note"):
+        await app.run(lambda: setattr(note, "body", "lost"))
+
+    def change():
+        note.body = "changed"
+        session.commit()
+
+    await app.run(change)
     await app.outside(session.close)
     assert app.query("SELECT body FROM note") == [("changed",)]
 
@@ -150,8 +157,9 @@ async def test_session_that_chooses_its_engine_joins(app, commits, needs_mapper)
     with pytest.raises(KeyError):
         await app.run(partial(work, True))
     assert app.stored == []
-    await app.run(partial(work, False))
-    assert app.stored == [1]
+    with nullcontext() if commits else pytest.raises(TransactionAborted, match="uncommitted"):
+        await app.run(partial(work, False))
+    assert app.stored == ([1] if commits else [])
 
 
 @on("psycopg", among=["psycopg", "psycopg2"])
@@ -417,6 +425,7 @@ async def test_session_that_has_read_is_retried_after_it_joined_by_adding(app):
         attempts.append(None)
         if len(attempts) == 1:
             raise TransactionAborted("again", retryable=True)
+        session.commit()
 
     await app.run(work, attempts=2)
     assert app.stored == [1]
@@ -529,11 +538,15 @@ async def test_unused_connection_can_be_enlisted_explicitly(app):
 
 @on("psycopg", "pymysql")
 async def test_connection_serves_many_transactions_without_gaining_listeners(app):
+    def store(connection, key):
+        connection.execute(insert(Note), {"id": key})
+        connection.commit()
+
     def work():
         with app.engine.connect() as connection:
             sizes = set()
             for key in range(3):
-                app.call(partial(connection.execute, insert(Note), {"id": key}))
+                app.call(partial(store, connection, key))
                 sizes.add(len(connection.dispatch.before_cursor_execute))
             connection.execute(insert(Note), {"id": 3})
             connection.rollback()

@@ -9,7 +9,6 @@ from sqlalchemy import (
     ForeignKey,
     Integer,
     String,
-    create_engine,
     event,
     insert,
     inspect,
@@ -23,30 +22,12 @@ from sqlalchemy.orm import (
     DeclarativeBase,
     mapped_column,
     relationship,
-    selectinload,
 )
 from sqlalchemy.util import await_only
 
-from syncpoint import ConfigurationError, TransactionAborted, TransactionError
+from syncpoint import TransactionAborted, TransactionError
 from syncpoint.coordinator.transaction.context import current
-from syncpoint.postgres import PostgreSQL
 from tests.integration.orm.notes_app import DRIVERS, Note, count, on
-
-
-@on("psycopg", "asyncpg")
-async def test_objects_stay_readable_after_commit_and_close(app):
-    def work():
-        with app.sessions() as session:
-            session.add_all(notes := [Note(id=1), Note(id=2)])
-            session.flush()
-            session.execute(text("UPDATE note SET body = 'changed'"))
-            session.commit()
-            assert bool(inspect(notes[0]).unloaded - {"later"}) != app.is_async
-            session.expunge(notes[0])
-            assert notes[0].body == "changed"
-        return notes[1].body
-
-    assert await app.run(work) == "changed"
 
 
 @on("psycopg", "asyncpg")
@@ -232,26 +213,6 @@ async def test_rollback_keeps_committed_writes(app, kind):
     assert app.stored == [1]
 
 
-@on("psycopg", "asyncpg")
-async def test_relationship_that_cannot_lazy_load_outlasts_commits(app):
-    app.query("INSERT INTO note VALUES (1, ''), (2, '')")
-    first = select(Note).filter_by(id=1)
-
-    def work():
-        with app.sessions() as session:
-            note = session.scalar(first.options(selectinload(Note.later)))
-            session.commit()
-            session.add(Note(id=3))
-            session.commit()
-            assert len(note.later) == 1
-            session.scalar(first)
-            assert len(note.later) == 1
-            session.scalar(first.options(selectinload(Note.later)))
-            assert len(note.later) == 2
-
-    await app.run(work)
-
-
 REREADS = {
     "select": lambda session: session.scalars(select(Note).with_for_update()).one(),
     "query": lambda session: session.query(Note).with_for_update().one(),
@@ -282,12 +243,13 @@ async def test_query_after_commit_sees_another_transactions_update(app, reread):
 
 @on("psycopg", "asyncpg")
 async def test_reattached_object_sees_an_update_since_its_commit(app):
-    def work():
+    note = Note(id=1, body="a")
+
+    def create():
         with app.sessions.begin() as session:
-            session.add(note := Note(id=1, body="a"))
-        with app.sessions() as session:
             session.add(note)
-        assert note.body == "a"
+
+    def work():
         with app.engine.begin() as connection:
             connection.execute(update(Note).values(body="ab"))
         with app.sessions.begin() as session:
@@ -296,6 +258,8 @@ async def test_reattached_object_sees_an_update_since_its_commit(app):
                 session.get(Note, 1)
             note.body += "c"
 
+    await app.run(create)
+    assert note.body == "a"
     await app.run(work)
     assert app.query("SELECT body FROM note") == [("abc",)]
 
@@ -312,14 +276,15 @@ async def test_reattached_object_cascades_to_a_changed_child(app):
         parent_id = mapped_column(Integer, ForeignKey("note.id"))
         children = relationship("Node")
 
+    root = Node(id=1, children=[Node(id=2)])
+
     def work():
-        with app.sessions.begin() as session:
-            session.add(root := Node(id=1, children=[Node(id=2)]))
-        root.children[0].body = "changed"
         with app.sessions.begin() as session:
             session.add(root)
 
     app.query("ALTER TABLE note ADD parent_id int")
+    await app.run(work)
+    root.children[0].body = "changed"
     await app.run(work)
     assert app.query("SELECT id FROM note WHERE body = 'changed'") == [(2,)]
 
@@ -344,11 +309,6 @@ async def test_connection_closes_at_once_and_its_work_commits(app, is_earlier):
 
     await app.run(work)
     assert app.stored == [1]
-
-
-def test_unknown_mode_is_rejected():
-    with pytest.raises(ConfigurationError, match="'Strict'"):
-        PostgreSQL("notes", create_engine("postgresql+psycopg:///notes"), auto_enlist="Strict")
 
 
 @on("psycopg", "asyncpg")

@@ -133,7 +133,9 @@ async def test_helper_chooses_the_isolation_level_of_a_held_connection(app):
     def endpoint(session):
         session.add(Note(id=1))
         with app.engine.execution_options(isolation_level="SERIALIZABLE").connect() as connection:
-            return connection.scalar(text("SHOW transaction_isolation"))
+            level = connection.scalar(text("SHOW transaction_isolation"))
+        session.commit()
+        return level
 
     assert await serve(app, endpoint) == "serializable"
 
@@ -166,7 +168,9 @@ async def test_helper_runs_checkout_listeners_unless_they_are_for_metrics(make, 
     def endpoint(session):
         session.add(Note(id=1))
         with app.engine.connect() as connection:
-            return connection.info["tenant"]
+            tenant = connection.info["tenant"]
+        session.commit()
+        return tenant
 
     select_tenant.__module__ = module
     event.listen(app.engine, "checkout", select_tenant)

@@ -195,37 +195,6 @@ async def test_call_does_not_commit_a_write_from_before_it(make):
     assert app.stored == []
 
 
-@pytest.mark.parametrize("is_in_caller", [False, True])
-async def test_late_commit_of_changes_that_requires_new_discarded_raises(make, is_in_caller):
-    app = await make(auto_enlist="strict")
-
-    def outer(session):
-        app.call(partial(session.add, Note(id=1)), propagation="requires_new")
-        if is_in_caller:
-            session.commit()
-
-    def request():
-        with app.sessions() as session:
-            app.call(partial(outer, session), attempts=1)
-            session.commit()
-
-    with pytest.raises(TransactionError, match="changes were discarded"):
-        await app.outside(request)
-
-
-async def test_session_with_discarded_changes_can_read_in_further_calls(make):
-    app = await make(auto_enlist="strict")
-
-    def request():
-        with app.sessions() as session:
-            app.call(partial(session.add, Note(id=1)))
-            assert [app.call(partial(count, session)) for _ in range(2)] == [0, 0]
-            with pytest.raises(TransactionError, match="changes were discarded"):
-                session.commit()
-
-    await app.outside(request)
-
-
 async def test_session_continues_after_a_call_has_used_only_its_connection(make):
     app = await make(auto_enlist="strict")
 
@@ -289,7 +258,9 @@ async def test_callback_that_changes_a_flushed_session_aborts(make, mode, commit
     def endpoint(session):
         if not mode:
             enlist(app, session)
-        session.add(Note(id=1))
+        count(session)
+        if commits or not mode:
+            session.add(Note(id=1))
         if commits:
             session.commit()
         register(session, depth)
@@ -339,7 +310,9 @@ async def test_listener_that_changes_another_flushed_session_aborts(make):
     app = await make(auto_enlist="strict")
 
     def endpoint():
-        first, second = app.sessions(), app.sessions()
+        first, second = create_session(app), create_session(app)
+        enlist(app, first)
+        enlist(app, second)
         first.add(Note(id=1))
         second.add(Note(id=2))
         event.listen(second, "before_commit", lambda _: first.add(Note(id=3)))

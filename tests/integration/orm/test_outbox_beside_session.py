@@ -16,11 +16,11 @@ from itertools import permutations
 
 import psycopg
 import pytest
-from sqlalchemy import create_engine, event, exc, text
+from sqlalchemy import create_engine, event, exc, insert, text
 from sqlalchemy.orm import Session
 from sqlalchemy.util import await_only, greenlet_spawn
 
-from syncpoint import Coordinator, TransactionAborted
+from syncpoint import Coordinator, TransactionAborted, TransactionError
 from syncpoint.kafka import Kafka
 from syncpoint.participants.kafka.outbox.table import CREATE
 from syncpoint.participants.orm.sqlalchemy import held_connection
@@ -68,7 +68,7 @@ class Shop(App):
     def place(self, session, key=1):
         session.add(Note(id=key))
         self.send()
-        self.add(-key)
+        self.provide_session().execute(insert(Note), {"id": -key})
         session.commit()
 
     def run_concurrently(self, calls):
@@ -214,14 +214,13 @@ async def test_role_that_cannot_send_still_applies_to_its_session(make):
 
 @sampled
 @pytest.mark.parametrize("case", ["cannot send", "sends", "has a copy", "read-only"])
-async def test_other_session_sees_only_the_rows_of_the_role(app, case):
+async def test_provided_session_sees_only_the_rows_of_the_role(app, case):
     def endpoint(session):
         session.add(note := Note(id=3))
         session.expunge(note)
         if sends:
             app.send()
-        with app.sessions() as other:
-            assert other.scalars(text("SELECT id FROM public.note")).all() == [1]
+        assert app.provide_session().scalars(text("SELECT id FROM public.note")).all() == [1]
 
     app.administer(
         f"INSERT INTO note (id, body) VALUES (1, '{app.role}'), (2, 'other'); {COPY_OUTBOX}; "
@@ -236,15 +235,16 @@ async def test_other_session_sees_only_the_rows_of_the_role(app, case):
 
 @sampled
 @pytest.mark.parametrize("statement", [SET_PATH, f"{SET_PATH}, public"])
-async def test_other_connection_writes_to_the_schema_of_the_session(app, statement):
+async def test_other_connection_does_not_inherit_a_plain_set(app, statement):
     def endpoint(session):
         session.add(Note(id=1))
         with app.engine.begin() as connection:
             connection.execute(text("INSERT INTO note (id) VALUES (2)"))
         session.commit()
 
-    await app.serve(endpoint, statement)
-    assert app.count_rows("note", f"{TENANT}.note") == [0, 2]
+    with pytest.raises(TransactionError, match="has set search_path"):
+        await app.serve(endpoint, statement)
+    assert app.count_rows("note", f"{TENANT}.note") == [0, 0]
 
 
 @sampled
@@ -256,6 +256,7 @@ async def test_settings_survive_the_rollback_of_another_savepoint(make, statemen
         session.add(Note(id=1))
         app.send()
         with app.sessions() as other, session.no_autoflush:
+            other.execute(text("SET LOCAL search_path TO DEFAULT"))
             savepoint = other.begin_nested()
             count(other)
             count(session)
@@ -345,7 +346,9 @@ async def test_helper_chooses_the_isolation_level_after_a_plain_set(app):
     def endpoint(session):
         session.add(Note(id=1))
         with app.engine.execution_options(isolation_level="SERIALIZABLE").connect() as connection:
+            connection.execute(text(SET_PATH))
             assert connection.scalar(text("SHOW transaction_isolation")) == "serializable"
+        session.commit()
 
     await app.serve(endpoint, SET_PATH)
 
@@ -395,9 +398,15 @@ async def test_read_only_session_cannot_write_after_other_work(make):
     "dependency", [None, "listener", "SET LOCAL app.tenant = 'a'", "SET search_path = a, public"]
 )
 async def test_commit_runs_beside_send(app, dependency):
+    def add(key):
+        with app.sessions.begin() as session:
+            if dependency not in (None, "listener"):
+                session.execute(text(dependency))
+            session.add(Note(id=key))
+
     def endpoint(session, key, order):
         session.add(Note(id=key))
-        calls = {"commit": session.commit, "send": app.send, "helper": partial(app.add, -key)}
+        calls = {"commit": session.commit, "send": app.send, "helper": partial(add, -key)}
         app.run_concurrently([calls[name] for name in order])
 
     def request(key, order):

@@ -90,7 +90,7 @@ async def test_tenant_is_kept_in_each_kind_of_retry(app):
     def request(retry, first_attempt, session):
         def store():
             session.commit()
-            app.call(lambda: write_in_new_session(app, 1), attempts=1)
+            app.call(lambda: write(app.provide_session(), 1), attempts=1)
             session.rollback()
             write(session, 2)
             session.commit()
@@ -104,16 +104,15 @@ async def test_tenant_is_kept_in_each_kind_of_retry(app):
             assert read_tenants(app) == ["ash", "ash"], (retry.__name__, name)
 
 
-def write_in_new_session(app, key):
-    with app.sessions.begin() as session:
-        write(session, key)
-
-
 @on_postgres
 async def test_tenant_outlasts_a_call_that_has_not_ended_the_sessions_transaction(app):
+    def join_and_withdraw(session):
+        join_without_statement(session)
+        session.expunge_all()
+
     def request(session):
         app.call(lambda: count(session), attempts=1)
-        app.call(lambda: join_without_statement(session), attempts=1)
+        app.call(lambda: join_and_withdraw(session), attempts=1)
         session.rollback()
         select_tenant(session, "birch")
         app.call(lambda: count(session), attempts=1)
@@ -401,7 +400,7 @@ async def test_tenant_that_outlasts_a_call_is_the_one_that_the_call_left(app, is
 
 
 @on_postgres
-async def test_setting_from_the_pool_does_not_replace_a_tenant_of_the_call(app):
+async def test_setting_from_the_pool_does_not_count_as_the_sessions_own(app):
     app.query("CREATE POLICY own ON note USING (body = current_setting('app.tenant', true))")
 
     def endpoint(session):
@@ -419,8 +418,9 @@ async def test_setting_from_the_pool_does_not_replace_a_tenant_of_the_call(app):
         count(session)
         app.call(partial(endpoint, session), attempts=1)
 
-    await serve(app, request, "ash")
-    assert read_tenants(app) == ["birch"]
+    with pytest.raises(TransactionError, match=r"has set app\.tenant"):
+        await serve(app, request, "ash")
+    assert read_tenants(app) == []
 
 
 @on_postgres
@@ -463,6 +463,7 @@ async def test_callers_connection_has_its_sessions_tenant_in_a_retry(app):
         join_without_statement(session)
         write(connection, 1)
         connection.commit()
+        session.expunge_all()
 
     def request():
         with app.engine.connect() as connection, Session(connection) as session:
@@ -572,7 +573,8 @@ async def test_task_that_waits_for_another_tasks_statement_ends_with_the_abort(a
     def endpoint(session):
         count(session)
         first, second = app.engine.connect(), app.engine.connect()
-        count(second)
+        select_tenant(first, "ash")
+        select_tenant(second, "ash")
         event.listen(app.engine, "do_execute", hold, once=True)
         for connection in (first, second):
             tasks.append(asyncio.create_task(greenlet_spawn(count_and_close, connection)))

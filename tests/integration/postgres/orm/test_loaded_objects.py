@@ -106,7 +106,7 @@ class Library:
         finally:
             await self.run(session, Session.close)
 
-    async def call(self, request, change, aborts=0, attempts=None):
+    async def call(self, request, change, aborts=0, attempts=None, commits=False):
         """Make the change in a transactional function whose first attempts abort."""
         remaining = iter(range(aborts))
 
@@ -119,10 +119,19 @@ class Library:
             if change is None:
                 await request.session.delete(request.wallet)
             work(change or (lambda _: None))
+            if commits:
+                await request.session.commit()
+
+        def work_blocking():
+            work()
+            if commits:
+                request.session.commit()
 
         transactional = self.coordinator.transactional(attempts=attempts or aborts + 1)
         await (
-            transactional(work_async)() if self.is_async else asyncio.to_thread(transactional(work))
+            transactional(work_async)()
+            if self.is_async
+            else asyncio.to_thread(transactional(work_blocking))
         )
 
     async def reset(self):
@@ -198,10 +207,10 @@ async def test_change_of_concurrent_request_is_not_attributed(library, auto_enli
 
 @pytest.mark.parametrize("aborts", [0, 2])
 async def test_change_of_loaded_object_joins_once(library, aborts):
-    async with library.open("allow", auto_enlist="strict"):
+    async with library.open(auto_enlist="strict"):
         for name, (change, effect) in CHANGES.items():
             async with library.request() as request:
-                await library.call(request, change, aborts)
+                await library.call(request, change, aborts, commits=True)
             assert await library.read() == STORED | effect, name
             await library.reset()
 
@@ -221,7 +230,7 @@ async def test_retry_by_the_caller_changes_loaded_object_once(library):
         for _ in range(2):
             with pytest.raises(TransactionAborted, match="try again"):
                 await library.call(request, CHANGES["set"][0], aborts=1, attempts=1)
-        await library.call(request, CHANGES["set"][0])
+        await library.call(request, CHANGES["set"][0], commits=True)
         assert await library.read() == STORED | {"credit": 9}
 
 
@@ -238,5 +247,5 @@ async def test_queries_that_examine_a_connection_fire_no_events(library):
     async with library.open(auto_enlist="strict"), library.request() as request:
         engine = getattr(library.engine, "sync_engine", library.engine)
         event.listen(engine, "before_cursor_execute", lambda *args: seen.append(args[2].split()[0]))
-        await library.call(request, CHANGES["set"][0])
+        await library.call(request, CHANGES["set"][0], commits=True)
     assert seen == ["UPDATE"]
