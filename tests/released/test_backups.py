@@ -1,14 +1,18 @@
-"""A backup of release 0.4.0 restores, and a current one does so without its comments."""
+"""Backups of releases restore, and so does a current one: without its comments, or by 0.9.0."""
 
 from __future__ import annotations
 
 import asyncio
 import os
+import secrets
 
 import pytest
 
 from syncpoint import ConfigurationError
 from tests.integration.backup.deployment import check_copy, empty_deployment, fill, run_tool
+from tests.released.scenario_0_4_0 import Bakery
+from tests.released.service import BACKUP_LOGS
+from tests.released.version_pairs import ROLLBACK, UPGRADE
 from tests.released.versions import run
 from tests.support.servers.postgres import query
 
@@ -39,3 +43,21 @@ async def test_dump_is_recognized_and_restored(v0_4_0, postgres_server, tmp_path
         await check_copy(copy, requests)
         for url in copy.urls.values():
             assert query(url, "SELECT oid FROM pg_largeobject_metadata") == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("log", BACKUP_LOGS)
+@pytest.mark.parametrize("versions", [UPGRADE, ROLLBACK], indirect=True)
+def test_backup_of_other_version_is_restored_by_its_manifest(
+    versions, log, postgres_server, tmp_path
+):
+    writer, finisher = versions
+    original, copy = Bakery(tmp_path / "original"), Bakery(tmp_path / "copy")
+    for bakery in (original, copy):
+        bakery.add_databases(postgres_server, f"t{secrets.token_hex(6)}", log)
+    original.leave(writer)
+    original.back_up(writer)
+    for name in ("backup", "listings.json"):
+        (original.folder / name).rename(copy.folder / name)
+    copy.restore(finisher)
+    copy.finish(finisher)

@@ -24,8 +24,13 @@ from tests.released.versions import RELEASE_0_9_0
 RECORD = RELEASE_0_9_0 / "surface.json"
 OPEN = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 OPENAPI_PROSE = ("description", "summary", "title", "version")
-BREAKS: tuple[str, ...] = ()
-"""The ends of the differences that the upgrade guide lists."""
+BREAKS = (
+    "had own_tasks=False",
+    "had unenlisted_work='warn'",
+    "not-enlisted is gone",
+    "task-still-running is gone",
+)
+"""The ends of the differences that are intended, and that the upgrade guide explains."""
 
 
 def differences(observed: dict[str, Any]) -> list[str]:
@@ -62,11 +67,11 @@ def test_record_has_only_names_that_the_manual_shows() -> None:
 
 PLANTED = (
     # The text that is replaced throughout release 0.9.0, its replacement, and the expected report.
-    (r"\bcheck_rolls_back\b", "check_undo", "testing.conformance:check_rolls_back is gone"),
+    (r"\bSTRICT_CHECKS\b", "MORE_CHECKS", "testing.conformance:STRICT_CHECKS is gone"),
     (r"\bdef with_id\b", "def named", "returned Sagas.saga() with_id is gone"),
     (r"\bdef from_config\b", "def load", "names syncpoint:Coordinator from_config is gone"),
     (r"self\.left = left", "self.rest = left", "syncpoint:CompensationFailed left is gone"),
-    (r"\bbarrier\(connection: ", "barrier(conn: ", "lra:barrier(conn) has no connection"),
+    (r"\bbarrier\(connection: ", "barrier(conn: ", "key=None) has no connection"),
     (
         r"PermanentFailure\(Exception",
         "PermanentFailure(BaseException",
@@ -79,7 +84,7 @@ PLANTED = (
     (r'Literal\["debug", ', "Literal[", '--log-level choices has no "debug"'),
     (r'"kept": kept', '"saved": kept', 'json log restore backup.db --force has no ".kept'),
     (r'"/readyz"', '"/ready"', "daemon paths /readyz is gone"),
-    (r'"/members/{target}/drain"', '"/members/{target}/stop"', "}/drain is gone"),
+    (r'"/members/{target}"', '"/member/{target}"', "/members/{target} is gone"),
     (r"\bOverview\b", "Summary", "daemon api components schemas Overview is gone"),
     (r'"gate_limit"', '"limit"', "metrics syncpoint_gate_limit is gone"),
     (r'\("participant", "why"\)', '("participant", "cause")', "syncpoint_needs_person was"),
