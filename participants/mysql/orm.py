@@ -27,7 +27,7 @@ from .connection import BlockingMySQLConnection
 from .database import LOCATION
 from .drivers import execute_on_dbapi
 from .errors import DatabaseUnavailable, ServerError
-from .statements import find_effect
+from .statements import find_effect, may_change_session
 
 if TYPE_CHECKING:
     from .participant import OpenBranches
@@ -158,6 +158,12 @@ class MySQLORMDatabase:
             return rows == [self._database.location]
         return False
 
+    def watch_session(self, transaction: Transaction) -> _MySQLSessionWatcher:
+        watcher = _MySQLSessionWatcher()
+        if (branch := self._branches.by_transaction.get(transaction)) is not None:
+            branch.watcher = watcher
+        return watcher
+
     def is_named_by(self, url: Any) -> bool:
         return self._database.url.is_named_by(url)
 
@@ -207,6 +213,19 @@ async def run_in_greenlet(function: Callable[..., Any], *args: object) -> Any:
     from sqlalchemy.util import greenlet_spawn
 
     return await greenlet_spawn(function, *args)
+
+
+class _MySQLSessionWatcher:
+    """The `SessionWatcher` of one branch."""
+
+    _has_changed = False
+
+    def note_statement(self, statement: str, parameters: Any) -> None:
+        # On the application's connection, the end of a branch does not release named locks.
+        self._has_changed |= may_change_session(statement) or "get_lock" in statement.lower()
+
+    def has_changed(self, connection: Any) -> bool:
+        return self._has_changed
 
 
 class _BorrowedMySQLConnection:

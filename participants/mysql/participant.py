@@ -127,7 +127,8 @@ class MySQL:
     - Connections come from a copy of the engine's pool, and count rows as the engine does.
       Syncpoint closes one after a transaction that may have changed session state, but can miss a
       user variable that a trigger or stored function assigns.
-    - With `auto_enlist`, connections come from the engine's own pool, and are not reset.
+    - With `auto_enlist`, connections come from the engine's own pool. Only the statements of
+      `connection()` and `session()` make Syncpoint close one.
     - If the engine is synchronous and the function asynchronous, or the reverse, Syncpoint connects
       with the engine's URL and isolation level. It runs the engine's listeners as on PostgreSQL.
     - On asyncmy, `connection()` also accepts aiomysql's `Cursor`, `DictCursor`, `SSCursor` and

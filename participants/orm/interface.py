@@ -75,6 +75,16 @@ class ORMBranch(Protocol):
         return
 
 
+class SessionWatcher(Protocol):
+    """Tells whether the statements of `connection()` and `session()` have left session state."""
+
+    def note_statement(self, statement: str, parameters: Any) -> None:
+        """Record a statement. Sends nothing."""
+
+    def has_changed(self, connection: Any) -> bool:
+        """Return True if state may remain on the DBAPI connection, whose branch has ended."""
+
+
 class SQLParticipant(Participant, Protocol):
     """A participant that ORMs can use."""
 
@@ -152,6 +162,9 @@ class SQLDatabase(Protocol):
 
     def has_lent_connection(self, transaction: Transaction) -> bool:
         """Return True if the branch may get statements that no ORM sees, as by `connection()`."""
+
+    def watch_session(self, transaction: Transaction) -> SessionWatcher:
+        """Return a watcher that receives the statements of the open branch's `connection()`."""
 
     def has_written(self, connection: Any) -> bool | None:
         """Return whether the connection's open transaction has written, or None if unknown.

@@ -59,6 +59,7 @@ CONNECTION_LIMIT_HINT = (
 class ConnectionFactory(Protocol):
     """Factory of a participant's server connections."""
 
+    has_configure: bool
     dsn: PostgresDSN
     engine: Engine | AsyncEngine | None
     modes: dict[str, Any]
@@ -83,6 +84,7 @@ class UrlConnectionFactory:
         self.modes: dict[str, Any] = {}
         self._name = name
         self._configure = configure
+        self.has_configure = configure is not None
         if configure is not None and not callable(configure):
             raise self._configure_error(f"is {redacted_repr(configure)}")
 
@@ -174,6 +176,8 @@ class EngineConnectionFactory:
     It uses a copy of the engine's pool, with the same creator, arguments and events. Waiting in the
     engine's own pool could deadlock with the transactions that hold its connections.
     """
+
+    has_configure = False
 
     def __init__(self, name: str, engine: Engine | AsyncEngine) -> None:
         from sqlalchemy import event

@@ -1,7 +1,8 @@
 """Find the statements whose effect on a session can outlive their transaction.
 
 A session of asyncpg or psycopg2 is closed after one. It cannot be reset: these drivers do not
-reveal what the engine's listeners have sent, and the server does not list custom settings.
+reveal what the engine's listeners have sent, and the server does not list custom settings. The same
+holds for a connection of the engine's own pool on any driver.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from ...sql_scanner import cache_by_text, find_command, is_plain_statement, scan
 
 _STATELESS_COMMANDS = frozenset((
     "select", "with", "values", "table", "insert", "update", "delete", "merge", "truncate", "show",
-    "lock", "notify", "savepoint", "release", "rollback", "set", "(",
+    "lock", "notify", "savepoint", "release", "rollback", "set", "copy", "(",
 ))  # fmt: skip
 _BEFORE_COMMAND = ("", "begin", "then", "else", "loop")
 _COMMANDS_IN_FUNCTIONS = ("reset", "execute", "create", "listen", "prepare", "discard")
@@ -91,6 +92,26 @@ def _has_change(tokens: list[str]) -> bool:
     return False
 
 
+class PostgresSessionWatcher:
+    """The `SessionWatcher` of one branch."""
+
+    def __init__(self, functions: FunctionCatalog) -> None:
+        self._functions = functions
+        self._calls: set[str] = set()
+        self._has_changed = False
+
+    def note_statement(self, statement: str, parameters: Any) -> None:
+        self._has_changed |= may_change_session(statement, parameters)
+        self._calls |= scan(statement, "postgresql").calls
+
+    def has_changed(self, connection: Any) -> bool:
+        if self._has_changed or not self._calls:
+            return self._has_changed
+        has_changed = self._functions.may_calls_change_session(self._calls, connection)
+        connection.rollback()  # it sends nothing unless a function had to be read
+        return has_changed
+
+
 class FunctionCatalog:
     """The source of the functions that one database's queries call. Each is read once."""
 
@@ -100,7 +121,10 @@ class FunctionCatalog:
 
     def may_change_session(self, query: str, connection: Any) -> bool:
         """Follow a query's calls, reading unknown functions on a DBAPI connection."""
-        calls: Iterable[str] = scan(query, "postgresql").calls
+        return self.may_calls_change_session(scan(query, "postgresql").calls, connection)
+
+    def may_calls_change_session(self, calls: Iterable[str], connection: Any) -> bool:
+        """Like `may_change_session`, for the names of functions."""
         seen: set[str] = set()
         while names := {name for name in calls if name.isidentifier()} - seen:
             seen |= names
