@@ -123,7 +123,8 @@ class Transaction(Protocol):
 def require_transaction(method: str, *, blocking: bool = False) -> Transaction:
     """Return the transaction that the calling task or thread runs in.
 
-    The call counts as a write, so after an abort that task cannot commit other work on its own.
+    The call counts as a write, so after an abort that task cannot commit other work on its own,
+    and the transaction aborts if a savepoint around the call is rolled back.
 
     Args:
         method: The method that the application called, such as `stock.put()`, for error messages.
@@ -136,7 +137,9 @@ def require_transaction(method: str, *, blocking: bool = False) -> Transaction:
         TransactionError: There is no transaction, it was started through the other API, or a
             synchronous method was called on a running event loop.
     """
-    return required_for_write(method, blocking=blocking)
+    transaction = required_for_write(method, blocking=blocking)
+    transaction.savepoints.note_work(method)
+    return transaction
 
 
 def require_await(

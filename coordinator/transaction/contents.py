@@ -21,7 +21,6 @@ class CommitContents:
     locks: CommitLocks | None = None
     fencing_locks: Sequence[LockHandle] = ()
     """The result of `CommitLocks.list_fencing`, which participants read for every branch."""
-    _replaced_starts = 0
 
     def __init__(self, engine: TransactionEngine, driver: TransactionDriver) -> None:
         self._engine = engine
@@ -66,11 +65,6 @@ class CommitContents:
         """Like `start_saga`, but replace an earlier start record with the same id."""
         self.start_saga(start)
         self.sagas[start.saga] = start
-        self._replaced_starts += 1
-
-    def count_starts(self) -> int:
-        """Return a number that grows with each saga that the commit will start, and each event."""
-        return len(self.sagas) + self._replaced_starts
 
     def name_in_starts(self, name_commit: Callable[[SagaStart, TransactionId], SagaStart]) -> None:
         """Set the function that makes a saga wait for this transaction's prepared branches."""

@@ -20,7 +20,7 @@ import asyncio
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from enum import Enum, auto
-from typing import Any
+from typing import Any, cast
 
 from pymysql.constants import ER
 
@@ -43,6 +43,7 @@ from syncpoint.adapter import (
 
 from ..orm import is_retryable
 from ..orm.interface import note_statement
+from ..orm.savepoint_statements import note_sql
 from .database import MySQLDatabase
 from .deadlines import GRACE_SECONDS, DeadlineLocks
 from .drivers import AsyncServerSession, BlockingServerSession, Rows, ServerSession
@@ -55,6 +56,7 @@ from .errors import (
     is_connection_lost,
     is_read_only_error,
 )
+from .query_hook import QueryHook
 from .recovery import BranchRecovery
 from .sql import format_lock_name, format_one_phase_lock_name, format_xa_id, select_on_primary
 from .statements import is_rollback_to_savepoint, may_change_session
@@ -251,6 +253,17 @@ class MySQLBranch:
                 self.release(close=True)
             await self._end_on_session(f"XA END {self._xa_id}", f"XA ROLLBACK {self._xa_id}")
             raise
+        self._watch_driver(session)
+
+    def _watch_driver(self, session: ServerSession) -> None:
+        """Tell the ledger of the application's statements that no ORM or proxy reports."""
+
+        def is_wanted() -> bool:
+            return self._running is None and not session.lock.locked()
+
+        if self.is_active:  # otherwise the callback might never run
+            hook = QueryHook(session.connection, is_wanted, self._note_sql)
+            self.transaction.after_end(lambda _: hook.remove(), first=True)
 
     def _give_back(self, session: ServerSession) -> None:
         """Close an enlisted connection unless its branch has finished on it."""
@@ -365,8 +378,13 @@ class MySQLBranch:
     def after_statement(self, statement: str | None, rowcount: int = -1) -> None:
         """Record a statement's success. A rollback to a savepoint clears an earlier failure."""
         self._running = None
+        if statement:
+            self._note_sql(statement)
         if self._failure is not None and statement and is_rollback_to_savepoint(statement):
             self._failure = None
+
+    def _note_sql(self, statement: str) -> None:
+        note_sql(cast(Any, self.transaction).savepoints, self.name, statement, "mysql")
 
     def _explain(self, error: BaseException) -> TransactionAborted:
         """Convert the failure of any statement. An application's errors may quote its data."""

@@ -411,6 +411,7 @@ class PostgresResourceManager:
             transaction.loop,
             transaction.admission.slot,
             None if transaction.blocking else transaction.hooks.await_tracker,
+            transaction.savepoints,
         )
 
     def _create_branch(

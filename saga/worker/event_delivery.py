@@ -125,6 +125,7 @@ async def _send_on_commit(
     delivery = envelopes.encode_start(engine.transactions.payloads, delivery)
     _check_size(sent, delivery.body)  # a payload codec may have enlarged it
     transaction.contents.replace_start(delivery)
+    transaction.savepoints.note_work(f"the event {sent.name}")
     transaction.contents.name_in_starts(envelopes.name_commit)
     if transaction not in _outboxes:
         _deliver_after_commit(engine, transaction, run)

@@ -252,6 +252,8 @@ class SagaStarter:
 
         transaction.after_end(begin)
         payloads = self._coordinator._payloads
+        if start.saga not in transaction.contents.sagas:
+            transaction.savepoints.note_work("the start of a saga")
         encoded = transaction.contents.start_saga(envelopes.encode_start(payloads, start))
         transaction.contents.name_in_starts(envelopes.name_commit)
         return envelopes.decode_start(payloads, encoded)

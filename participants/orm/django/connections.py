@@ -51,7 +51,7 @@ from ..interface import (
     reject_omitted,
     unwrap_proxy,
 )
-from ..savepoint_warnings import SavepointSagas
+from ..savepoint_statements import note_sql
 from .statement_hook import StatementHook
 from .testing import (
     SurroundingWrites,
@@ -311,8 +311,6 @@ class _ConnectionHooks:
             type(connection).connection = _JoinOnAccess()  # an instance's attribute has precedence
         connection.ensure_connection = self._ensure_connection
         connection.is_usable = self._is_usable
-        connection.savepoint = self._create_savepoint
-        connection.savepoint_rollback = self._roll_back_savepoint
         for method in ("commit", "rollback"):
             setattr(connection, method, partial(self._end_transaction, method))
         for method in ("on_commit", "get_rollback", "set_rollback"):
@@ -386,19 +384,6 @@ class _ConnectionHooks:
         finally:
             self.is_paused = was_paused
 
-    def _create_savepoint(self) -> str | None:
-        name: str | None = type(self.connection).savepoint(self.connection)
-        if name and self.blocks:
-            block = self.blocks[-1]
-            block.savepoint_sagas = block.savepoint_sagas or {}
-            block.savepoint_sagas[name] = SavepointSagas(block.transaction)
-        return name
-
-    def _roll_back_savepoint(self, sid: str) -> None:
-        type(self.connection).savepoint_rollback(self.connection, sid)
-        if self.blocks and (sagas := (self.blocks[-1].savepoint_sagas or {}).get(sid)):
-            sagas.note_rollback()
-
     def _call_joined(self, method: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
         if block := self.find_block():
             block.join()
@@ -428,7 +413,10 @@ class _ConnectionHooks:
             self._record(statement, None if many else params)
         if block is None or block.branch is None:
             note_statement(statement, self.connection.vendor)
-            return execute(statement, params, many, call)
+            result = execute(statement, params, many, call)
+            if block is not None:
+                block.note_test_statement(str(statement))
+            return result
         self.connection.validate_no_broken_transaction()
         with self.connection.wrap_database_errors:
             block.branch.before_statement(str(statement))
@@ -542,9 +530,6 @@ class _Block:
     An explicit one needs an idle connection, and a surrounding block delays its callbacks.
     """
 
-    savepoint_sagas: dict[str, SavepointSagas] | None = None
-    """For each savepoint that Django has set in this block, the sagas and events since then."""
-
     def __init__(
         self, hooks: _ConnectionHooks, transaction: Any, participant: Any, *, is_explicit: bool
     ) -> None:
@@ -582,6 +567,11 @@ class _Block:
         if _get_driver_connection(self.connection) is not None:
             self._is_lost = True
             self.transaction.abort(f"Django's connection {self.connection.alias!r} was closed")
+
+    def note_test_statement(self, statement: str) -> None:
+        """Record a statement in a `TestCase`, where no branch sees it."""
+        ledger = self.transaction.savepoints
+        note_sql(ledger, self._participant.name, statement, self.connection.vendor)
 
     def watch_driver(self) -> None:
         """Join before a statement on the driver's connection, or now if the driver cannot tell."""

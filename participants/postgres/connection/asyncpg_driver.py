@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import csv
 import io
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any
 
 import asyncpg
@@ -22,6 +23,8 @@ from . import asyncpg_binding
 from .driver import ConnectionState, Driver
 
 _NULL = r"\N"
+_EXECUTORS = ("query", "bind_execute", "bind_execute_many", "copy_in")
+"""The methods of asyncpg's protocol object that may write, or set a savepoint."""
 
 
 class AsyncpgDriver(Driver):
@@ -36,6 +39,8 @@ class AsyncpgDriver(Driver):
     def __init__(self, raw: Any) -> None:
         super().__init__(raw)
         self._transaction: Any = None
+        self._unwatched: tuple[object, dict[str, Any]] | None = None
+        """The protocol object, and its attributes before `watch`."""
 
     @property
     def state(self) -> ConnectionState:
@@ -63,6 +68,32 @@ class AsyncpgDriver(Driver):
     async def begin(self) -> None:
         self._transaction = self.raw.transaction()
         await self._transaction.start()
+
+    def watch(self, is_wanted: Callable[[], bool], report: Callable[[str], None]) -> None:
+        """Shadow methods of the protocol object, since a query logger runs in another context."""
+        protocol = getattr(self.raw, "_protocol", None)
+        if not hasattr(protocol, "__dict__"):
+            return
+
+        async def report_success(sending: Awaitable[Any], subject: Any) -> Any:
+            result = await sending
+            report(subject if isinstance(subject, str) else subject.query)
+            return result
+
+        def watched(send: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+            if not is_wanted():
+                return send(*args, **options)
+            return report_success(send(*args, **options), args[0] if args else options["state"])
+
+        self._unwatched = protocol, vars(protocol).copy()
+        for name in _EXECUTORS:
+            setattr(protocol, name, partial(watched, getattr(protocol, name)))
+
+    def stop_watching(self) -> None:
+        if self._unwatched is not None:
+            protocol, attributes = self._unwatched
+            self._unwatched = None
+            protocol.__dict__ = attributes
 
     async def end(self) -> None:
         await self._transaction.rollback()

@@ -83,6 +83,14 @@ class Driver(ABC):
         """Undo `intercept`, if it was called."""
 
     @abstractmethod
+    def watch(self, is_wanted: Callable[[], bool], report: Callable[[str], None]) -> None:
+        """Report the text of each statement that succeeds, if `is_wanted` when it is sent."""
+
+    @abstractmethod
+    def stop_watching(self) -> None:
+        """Undo `watch`, if it was called."""
+
+    @abstractmethod
     async def end(self) -> None:
         """Roll back through the driver, so that it no longer expects a transaction."""
 

@@ -10,13 +10,13 @@ import os
 import re
 import socket
 import weakref
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 
 import psycopg2
-from psycopg2 import extensions
+from psycopg2 import extensions, sql
 
 from syncpoint.coordinator.errors import ConfigurationError, one_line
 from syncpoint.coordinator.runtime.loop_thread import run_in_thread
@@ -49,6 +49,9 @@ REPLICATION_WARNING = re.compile(
     re.IGNORECASE,
 )
 
+_watchers: dict[int, tuple[Callable[[], bool], Callable[[str], None]]] = {}
+"""The arguments of `watch`, by the id of the connection."""
+
 
 class Psycopg2Driver(Driver):
     """Adapter for a psycopg2 connection."""
@@ -68,6 +71,7 @@ class Psycopg2Driver(Driver):
         self._set_modes: str | None = None
         """SQL that restores the default modes which were set while it was in autocommit."""
         self._is_disconnected = False
+        self._own_factory: Any = None
 
     @property
     def state(self) -> ConnectionState:
@@ -114,6 +118,19 @@ class Psycopg2Driver(Driver):
             {True: "DEFERRABLE", False: "NOT DEFERRABLE"}.get(self.raw.deferrable),
         )
         return " ".join(filter(None, ("COMMIT; BEGIN", *modes)))
+
+    def watch(self, is_wanted: Callable[[], bool], report: Callable[[str], None]) -> None:
+        """Replace `cursor_factory`, the only hook. Earlier cursors and other classes escape it."""
+        self._own_factory = self.raw.cursor_factory
+        _watchers[id(self.raw)] = is_wanted, report
+        factory = self._own_factory or extensions.cursor
+        if isinstance(factory, type):
+            self.raw.cursor_factory = _derive_watched_cursor(factory)
+
+    def stop_watching(self) -> None:
+        is_watching = _watchers.pop(id(self.raw), None) is not None
+        if is_watching and hasattr(self.raw.cursor_factory, "syncpoint_is_watched"):
+            self.raw.cursor_factory = self._own_factory
 
     async def end(self) -> None:
         def end() -> None:
@@ -173,6 +190,29 @@ class Psycopg2Driver(Driver):
 
     def close(self) -> None:
         self.raw.close()
+
+
+@lru_cache(maxsize=100)
+def _derive_watched_cursor(cls: type) -> type:
+    """Return a subclass whose statements are reported while their connection is watched."""
+
+    def wrap(name: str, fixed_text: str = "") -> Callable[..., Any]:
+        def method(cursor: Any, /, *args: Any, **options: Any) -> Any:
+            watcher = _watchers.get(id(cursor.connection))
+            if watcher is None or not watcher[0]():
+                return getattr(cls, name)(cursor, *args, **options)
+            result = getattr(cls, name)(cursor, *args, **options)
+            query = fixed_text or (args[0] if args else options.get("query", options.get("sql")))
+            if isinstance(query, sql.Composable):
+                query = query.as_string(cursor)
+            watcher[1](query.decode("latin-1") if isinstance(query, bytes) else str(query))
+            return result
+
+        return method
+
+    methods = {name: wrap(name) for name in ("execute", "executemany", "copy_expert")}
+    methods["copy_from"] = wrap("copy_from", "COPY FROM STDIN")
+    return type(cls.__name__, (cls,), {**methods, "syncpoint_is_watched": True})
 
 
 @contextmanager

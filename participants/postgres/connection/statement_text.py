@@ -43,7 +43,7 @@ def find_transaction_end(query: object, *, standard_strings: bool) -> Transactio
     """Return how the query would end the transaction, or None if it would not."""
     found: TransactionEnd | None = None
     is_in_body = False
-    text = _without_values(query)
+    text = text_without_values(query)
     for tokens in split_statements(
         text, "postgresql", standard_strings=standard_strings, is_brief=True
     ):
@@ -73,7 +73,7 @@ def may_control_transaction(text: str) -> bool:
 
 def may_set_modes(query: object) -> bool:
     """Return True if the query may change the modes, or what else a decision record needs."""
-    return _mentions_modes(_without_values(query).lower())
+    return _mentions_modes(text_without_values(query).lower())
 
 
 def _mentions_modes(lowered: str) -> bool:
@@ -112,8 +112,8 @@ class RunningStatement(msgspec.Struct, eq=False):
         """The statement with placeholders for its values; empty if it is unknown."""
         for cursor, query in tuple(self._pipelined or ()):  # pipeline results arrive in order
             if _awaits_result(cursor()):
-                return _without_values(query)
-        return _without_values(self._query) if self._is_current else ""
+                return text_without_values(query)
+        return text_without_values(self._query) if self._is_current else ""
 
 
 def searchable_text(query: object) -> str:
@@ -129,9 +129,10 @@ def _awaits_result(cursor: Any) -> bool:
     return cursor is not None and cursor.pgresult is None
 
 
-def _without_values(query: Any) -> str:
+def text_without_values(query: Any) -> str:
+    """Return the query's SQL, with a placeholder for each value that was composed into it."""
     if isinstance(query, sql.Composed):
-        return "".join(map(_without_values, query))
+        return "".join(map(text_without_values, query))
     if isinstance(query, sql.Literal):
         return "%s"
     if isinstance(query, sql.Composable):

@@ -12,7 +12,7 @@ from contextlib import aclosing, asynccontextmanager
 from functools import lru_cache, partial, wraps
 from operator import attrgetter
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, TypeVar
 
 import psycopg
 from psycopg import AsyncConnection, AsyncCursor, AsyncServerCursor, AsyncTransaction
@@ -22,8 +22,6 @@ from psycopg.rows import Row
 
 from syncpoint.coordinator.transaction.unawaited import format_call
 
-from ...orm.direct_writes import SavepointRecords
-from ...orm.savepoint_warnings import SavepointWrites
 from ..connection.channel import FOREIGN_LOOP, ExchangeTimeout
 from ..connection.first_exchange import BeginUnconfirmed, FirstExchange
 from ..connection.psycopg_compat import rebind_notifies
@@ -200,7 +198,6 @@ class ManagedAsyncConnection(BaseManagedConnection[Row], AsyncConnection[Row]):
     ) -> AsyncIterator[AsyncTransaction]:
         """Run the block in a savepoint, which is rolled back if the block raises."""
         savepoint = _AsyncSavepoint(self, savepoint_name, force_rollback)
-        savepoint.records = SavepointRecords(self.context.participant)
         if self.is_in_pipeline:
             async with self.pipeline(), savepoint, self.pipeline():
                 yield savepoint
@@ -287,27 +284,12 @@ for _name, _method in (_TRACKED_METHODS | ASYNC_REJECTIONS).items():
 class _AsyncSavepoint(AsyncTransaction):
     """Savepoint that does not mask the user's exception if the connection is unusable."""
 
-    records: SavepointRecords
-    _writes: SavepointWrites
-
-    async def __aenter__(self) -> Self:
-        await super().__aenter__()
-        managed: Any = self.connection
-        self._writes = managed.watch_writes()
-        return self
-
     async def __aexit__(
         self,
         exc_type: type[BaseException] | None,
         exc_val: BaseException | None,
         exc_tb: TracebackType | None,
     ) -> bool:
-        is_rolled_back = exc_val is not None or self.force_rollback
-        try:
-            if exc_val is not None and fail_savepoint_if_unusable(self):
-                return False
-            if is_rolled_back:
-                self.records.discard()
-            return await super().__aexit__(exc_type, exc_val, exc_tb)
-        finally:  # another statement may have been waiting for the connection before this one
-            self._writes.close(is_rolled_back=is_rolled_back)
+        if exc_val is not None and fail_savepoint_if_unusable(self):
+            return False
+        return await super().__aexit__(exc_type, exc_val, exc_tb)

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import lru_cache
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, TypeVar
 
 import psycopg
 from psycopg import Connection, ServerCursor, Transaction
@@ -22,8 +22,6 @@ from psycopg.rows import Row
 
 from syncpoint.coordinator.runtime.loop_thread import run_on_loop
 
-from ...orm.direct_writes import SavepointRecords
-from ...orm.savepoint_warnings import SavepointWrites
 from ..connection.channel import ExchangeTimeout, run_blocking
 from ..connection.first_exchange import BeginUnconfirmed, FirstExchange
 from ..connection.psycopg_compat import rebind_notifies
@@ -141,7 +139,6 @@ class ManagedSyncConnection(BaseManagedConnection[Row], Connection[Row]):
     ) -> Iterator[Transaction]:
         """Run the block in a savepoint, which is rolled back if the block raises."""
         savepoint = _SyncSavepoint(self, savepoint_name, force_rollback)
-        savepoint.records = SavepointRecords(self.context.participant)
         if self.is_in_pipeline:
             with self.pipeline(), savepoint, self.pipeline():
                 yield savepoint
@@ -227,27 +224,12 @@ def _cursor_class_before_begin(cls: Any) -> type:
 class _SyncSavepoint(Transaction):
     """Savepoint that does not mask the user's exception if the connection is unusable."""
 
-    records: SavepointRecords
-    _writes: SavepointWrites
-
-    def __enter__(self) -> Self:
-        super().__enter__()
-        managed: Any = self.connection
-        self._writes = managed.watch_writes()
-        return self
-
     def __exit__(
         self,
         exc_type: type[BaseException] | None,
         exc_val: BaseException | None,
         exc_tb: TracebackType | None,
     ) -> bool:
-        is_rolled_back = exc_val is not None or self.force_rollback
-        try:
-            if exc_val is not None and fail_savepoint_if_unusable(self):
-                return False
-            if is_rolled_back:
-                self.records.discard()
-            return super().__exit__(exc_type, exc_val, exc_tb)
-        finally:  # another statement may have been waiting for the connection before this one
-            self._writes.close(is_rolled_back=is_rolled_back)
+        if exc_val is not None and fail_savepoint_if_unusable(self):
+            return False
+        return super().__exit__(exc_type, exc_val, exc_tb)

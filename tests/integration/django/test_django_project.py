@@ -77,7 +77,7 @@ def test_django_runner_passes_a_sample_and_drops_its_databases(run_module, drive
     sample = ("*InTest*view*", "*view_continues*", "*callbacks_run_once*", "*Explicit*flag*")
     sample += ("*snapshot_hides*", "*InTest*only*", "OneAlias", "AtomicRequests", "worker_thread")
     sample += ("*InTest*any_form*", "down_at_startup", "undone_atomic")
-    assert "Ran 19 tests" in run_module([*RUNNER, *(f"-k{each}" for each in sample)], driver)
+    assert "Ran 21 tests" in run_module([*RUNNER, *(f"-k{each}" for each in sample)], driver)
 
 
 @pytest.mark.long
@@ -91,7 +91,7 @@ def test_django_runner_passes_a_sample_and_drops_its_databases(run_module, drive
     ],
 )
 def test_django_runner_passes_all_cases(run_module, driver, settings):
-    assert "Ran 68 tests" in run_module(RUNNER, driver, **settings)
+    assert "Ran 70 tests" in run_module(RUNNER, driver, **settings)
 
 
 @pytest.mark.parametrize("selection", ["db_fixture", long("", id="all")])

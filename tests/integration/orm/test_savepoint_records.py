@@ -175,7 +175,7 @@ async def test_savepoint_covers_writes_through_connection(app, is_earlier):
 
 
 @on("psycopg", among=["psycopg", "psycopg_async"])
-async def test_savepoint_covers_only_its_own_database(app):
+async def test_record_in_a_savepoint_of_another_database_aborts(app):
     other = app.other if app.is_async else app.other.blocking
 
     def work():
@@ -184,10 +184,11 @@ async def test_savepoint_covers_only_its_own_database(app):
             connection = wait(other.connection())
             execute(connection, "INSERT INTO entry (note) VALUES ('undone')")
             app.send(1)
-        return execute(connection, "SELECT note FROM entry")
+        assert execute(connection, "SELECT note FROM entry") == []
 
-    assert await app.run(work) == []
-    assert app.records == [1]
+    with pytest.raises(TransactionAborted, match=r"savepoint on other .* a write to notes"):
+        await app.run(work)
+    assert app.records == []
 
 
 @on("psycopg", among=POSTGRES)
@@ -248,7 +249,7 @@ async def test_tasks_of_a_block_send_beside_its_flush(app, flushes_first):
 
 @on("psycopg", "asyncpg", among=POSTGRES)
 @pytest.mark.parametrize("way", ["session", "strict"])
-async def test_record_of_another_task_is_discarded_with_one_warning(app, caplog):
+async def test_record_of_another_task_aborts_if_it_is_discarded(app):
     def work(session):
         outside = copy_context()
         with undone(session.begin_nested()):  # the server never gets this savepoint
@@ -258,26 +259,28 @@ async def test_record_of_another_task_is_discarded_with_one_warning(app, caplog)
             app.send_elsewhere(2, outside)
         with undone(session.begin_nested()):
             app.send(3)
-        assert not list_warnings(caplog, "discarded")
-        for number in (4, 5):
-            with undone(session.begin_nested()):
-                count(session)
-                app.send_elsewhere(number, outside)
+
+    def discard(session):
+        outside = copy_context()
+        with undone(session.begin_nested()):
+            count(session)
+            app.send_elsewhere(4, outside)
 
     await app.run_in_session(work)
+    with pytest.raises(TransactionAborted, match="also undid a write to notes"):
+        await app.run_in_session(discard)
     assert app.records == [1, 2]
-    assert len(list_warnings(caplog, "discarded an outbox record that another task")) == 1
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg_async"])
-async def test_psycopg_savepoint_warns_of_another_tasks_record(app, caplog):
+async def test_psycopg_savepoint_aborts_for_another_tasks_record(app):
     def work():
+        outside = copy_context()
         with undone(wait(app.database.connection()).transaction()):
-            app.send_elsewhere(1, copy_context())
+            app.send_elsewhere(1, outside)
 
-    await app.run(work)
-    assert app.records == []
-    assert len(list_warnings(caplog, "discarded an outbox record")) == 1
+    with pytest.raises(TransactionAborted, match="also undid a write to notes"):
+        await app.run(work)
 
 
 @pytest.mark.parametrize("driver", ["psycopg_async", "asyncpg"])
@@ -304,30 +307,27 @@ async def test_overlapping_blocks_of_two_tasks_commit(app):
 
 
 @on("psycopg", among=POSTGRES)
-async def test_unsent_savepoint_keeps_the_work_of_another_session(app):
+async def test_unsent_savepoint_aborts_for_the_work_of_another_session(app):
     def work(session):
         app.send(1)
         with undone(session.begin_nested()):
             app.add(2)
 
-    await app.run_in_session(work)
-    assert (app.stored, app.records) == ([1, 2], [1])
+    with pytest.raises(TransactionAborted, match="did not cover a write to notes"):
+        await app.run_in_session(work)
+    assert (app.stored, app.records) == ([1], [])
 
 
 @on("psycopg_async", among=WITH_CONNECTION)
-@pytest.mark.parametrize("writer", ["session", "task"])
-async def test_earlier_connection_does_not_make_a_block_undo_the_work_of_others(app, writer):
+async def test_earlier_connection_does_not_make_a_block_undo_the_work_of_others(app):
     def work(session):
         connection = wait(app.database.connection())
         execute(connection, "SELECT 1")
         outside = copy_context()
         with undone(session.begin_nested()):
             session.add(Note(id=3))
-            if writer == "session":
-                app.add(2)
-            else:
-                insert = partial(execute, connection, "INSERT INTO note VALUES (2, '')")
-                app.call_elsewhere(insert, outside)
+            insert = partial(execute, connection, "INSERT INTO note VALUES (2, '')")
+            app.call_elsewhere(insert, outside)
 
     await app.run_in_session(work)
     assert app.stored == [1, 2]
@@ -353,7 +353,7 @@ async def test_rollback_aborts_if_a_record_precedes_the_savepoint(app, is_undone
         with ending(session.begin_nested()), app.engine.begin() as other, other.begin_nested():
             app.send(1)
 
-    with pytest.raises(TransactionAborted, match="cannot discard") if is_undone else nullcontext():
+    with pytest.raises(TransactionAborted, match="did not cover") if is_undone else nullcontext():
         await app.run_in_session(work)
     assert app.records == ([] if is_undone else [1])
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
 from threading import Barrier
@@ -100,6 +100,20 @@ class Common:
             run(place, fail)
         assert names() == NOTHING
         run(place)
+        assert names() == LAMP
+
+    def test_undone_atomic_aborts_unless_it_covers_both_databases(self):
+        def undo(*aliases):
+            with suppress(KeyError), ExitStack() as blocks:
+                for alias in aliases:
+                    blocks.enter_context(transaction.atomic(alias))
+                place()
+                fail()
+
+        with pytest.raises(TransactionAborted, match="cannot undo a write to ledger"):
+            run(partial(undo, "default"))
+        assert names() == NOTHING
+        run(partial(undo, "default", "ledger"), partial(undo, "ledger", "default"), place)
         assert names() == LAMP
 
     def test_snapshot_sees_earlier_work(self):
@@ -488,7 +502,7 @@ class Committing(Common, TransactionTestCase):
             cursor.execute("SELECT count(*) FROM syncpoint_fence")
             assert cursor.fetchone() == (1,)
 
-    def test_saga_of_undone_atomic_starts_with_one_warning(self):
+    def test_saga_of_undone_atomic_aborts(self):
         coordinator.blocking.close()
         self.addCleanup(coordinator.blocking.open)
         sagas = Sagas(coordinator, run=False)
@@ -501,13 +515,10 @@ class Committing(Common, TransactionTestCase):
                 sagas.blocking.enqueue("remind", service="undone")
                 step()
 
-        with self.assertNoLogs("syncpoint.transactional", "WARNING"):
-            run(partial(enqueue, place))
-        with self.assertLogs("syncpoint.transactional", "WARNING") as logs:
+        run(partial(enqueue, place))
+        with pytest.raises(TransactionAborted, match="cannot undo the start of a saga"):
             run(partial(enqueue, fail))
-            run(partial(enqueue, fail))
-        assert [record.what for record in logs.records] == ["saga-not-rolled-back"]
-        assert len(sagas.blocking.list(service="undone")) == 3
+        assert len(sagas.blocking.list(service="undone")) == 1
 
     def test_transactional_step_joins_in_its_worker_thread(self):
         coordinator.blocking.close()

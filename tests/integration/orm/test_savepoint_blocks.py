@@ -1,4 +1,4 @@
-"""A savepoint's rollback warns once if it keeps a saga, or undoes another task's write."""
+"""A savepoint's rollback undoes exactly the work of its block, or the transaction aborts."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from sqlalchemy.exc import IntegrityError
 
 from syncpoint import Sagas, TransactionAborted
 from tests.integration.differential.engine_run import entered, wait
-from tests.integration.orm.notes_app import App, Note, count, on
+from tests.integration.orm.notes_app import App, Note, count, on, run_concurrently
 
 INSERT = "INSERT INTO note VALUES (%s, '')"
 on_psycopg = pytest.mark.parametrize("driver", ["psycopg", "psycopg_async"])
@@ -50,11 +50,6 @@ async def app(server, driver, second_database):
     async with app.coordinator:
         yield app
     await app.outside(app.engine.dispose)
-
-
-@pytest.fixture
-def count_warnings(caplog):
-    return lambda what: sum(getattr(each, "what", "") == what for each in caplog.records)
 
 
 @contextmanager
@@ -94,45 +89,46 @@ def undone_on_psycopg(app):
     return undone(app.connect().transaction())
 
 
-async def check_saga_warns_once(app, savepoint, count_warnings):
-    def work(name):
+async def check_saga_aborts(app, savepoint):
+    def work():
         with savepoint(app):
-            app.enqueue(name)
+            app.enqueue("payout")
+        app.add(2)
 
-    for name in ("first", "second"):
-        await app.run(lambda name=name: work(name))
-        assert count_warnings("saga-not-rolled-back") == 1
-    assert len(await app.sagas.list()) == 2
+    with pytest.raises(TransactionAborted, match="cannot undo the start of a saga") as raised:
+        await app.run(work)
+    assert not raised.value.retryable
+    assert (app.stored, list(await app.sagas.list())) == ([1], [])
 
 
-@on("asyncpg")
+@on("asyncpg", "pymysql")
 @pytest.mark.parametrize(
     "savepoint",
     [undone_before_joining, undone_after_statement, undone_by_flush, undone_on_connection],
 )
-async def test_saga_of_sqlalchemy_savepoint_starts_with_one_warning(app, savepoint, count_warnings):
-    await check_saga_warns_once(app, savepoint, count_warnings)
+async def test_saga_of_sqlalchemy_savepoint_aborts(app, savepoint):
+    await check_saga_aborts(app, savepoint)
 
 
 @on_psycopg
-async def test_saga_of_psycopg_savepoint_starts_with_one_warning(app, count_warnings):
-    await check_saga_warns_once(app, undone_on_psycopg, count_warnings)
+async def test_saga_of_psycopg_savepoint_aborts(app):
+    await check_saga_aborts(app, undone_on_psycopg)
 
 
 @pytest.mark.parametrize("driver", ["psycopg_async"])
-async def test_later_event_of_savepoint_warns(app, count_warnings):
+async def test_later_event_of_savepoint_aborts(app):
     def work():
         app.enqueue("order")
         wait(app.client.send("order", "paid", 1))
         with undone_on_psycopg(app):
             wait(app.client.send("order", "shipped", 1))
 
-    await app.run(work)
-    assert count_warnings("saga-not-rolled-back") == 1
+    with pytest.raises(TransactionAborted, match=r"savepoint on notes .* the event shipped"):
+        await app.run(work)
 
 
 @pytest.mark.parametrize("driver", ["psycopg_async"])
-async def test_saga_does_not_warn_if_it_shares_the_fate_of_its_block(app, count_warnings):
+async def test_saga_may_share_the_fate_of_its_block(app):
     def work():
         app.enqueue("before")
         with app.sessions.begin() as session:
@@ -141,6 +137,8 @@ async def test_saga_does_not_warn_if_it_shares_the_fate_of_its_block(app, count_
                 with undone(session.begin_nested()):
                     count(session)
             app.enqueue("after")
+        with undone_on_psycopg(app):
+            app.enqueue("before")  # it starts anyway
 
     def fail():
         with entered(app.connect().transaction()):
@@ -150,24 +148,23 @@ async def test_saga_does_not_warn_if_it_shares_the_fate_of_its_block(app, count_
     await app.run(work)
     with pytest.raises(ZeroDivisionError):
         await app.run(fail)
-    assert count_warnings("saga-not-rolled-back") == 0
+    assert len(await app.sagas.list()) == 3
 
 
 @on_psycopg
-async def test_write_of_another_task_is_undone_with_one_warning(app, count_warnings):
+async def test_write_of_another_task_aborts_if_it_is_undone(app):
     def work():
         outside = copy_context()
         with undone_on_psycopg(app):
             app.execute_elsewhere(outside, INSERT, 2)
 
-    for _ in range(2):
+    with pytest.raises(TransactionAborted, match="also undid a write to notes"):
         await app.run(work)
-        assert count_warnings("write-rolled-back") == 1
     assert app.stored == [1]
 
 
 @pytest.mark.parametrize("driver", ["psycopg_async"])
-async def test_write_that_waited_for_the_connection_warns(app, count_warnings):
+async def test_write_that_waited_for_the_connection_aborts(app):
     async def work():
         connection = await app.notes.connection()
         is_queued = asyncio.Event()
@@ -182,12 +179,12 @@ async def test_write_that_waited_for_the_connection_warns(app, count_warnings):
             await connection.execute("SELECT 1")  # the write follows it, before the rollback
         await writing
 
-    await app.coordinator.transactional(work)()
-    assert (app.stored, count_warnings("write-rolled-back")) == ([1], 1)
+    with pytest.raises(TransactionAborted, match="also undid a write to notes"):
+        await app.coordinator.transactional(work)()
 
 
 @on_psycopg
-async def test_rollback_does_not_warn_of_its_own_writes_or_of_reads(app, count_warnings):
+async def test_rollback_may_undo_its_own_tasks_beside_a_reader(app):
     def work():
         outside = copy_context()
         with entered(app.connect().transaction()):
@@ -199,7 +196,7 @@ async def test_rollback_does_not_warn_of_its_own_writes_or_of_reads(app, count_w
         app.execute_elsewhere(outside, INSERT, 6)
 
     await app.run(work)
-    assert (app.stored, count_warnings("write-rolled-back")) == ([1, 2, 6], 0)
+    assert app.stored == [1, 2, 6]
 
 
 @on_psycopg
@@ -213,3 +210,29 @@ async def test_block_that_cannot_roll_back_because_of_another_aborts(app):
     with pytest.raises(TransactionAborted, match="blocks on notes overlapped"):
         await app.run(work)
     assert app.stored == [1]
+
+
+@on_psycopg
+async def test_write_of_a_task_that_outlives_its_rolled_back_block_aborts(app):
+    def work():
+        with undone_on_psycopg(app):
+            inside = copy_context()
+        app.execute_elsewhere(inside, INSERT, 2)
+
+    with pytest.raises(TransactionAborted, match="wait for the block's tasks"):
+        await app.run(work)
+    assert app.stored == [1]
+
+
+@on("asyncpg", "psycopg")
+async def test_savepoint_that_a_task_sends_belongs_to_the_sessions_block(app):
+    def work():
+        with app.sessions.begin() as session:
+            with undone(session.begin_nested()):
+                run_concurrently(app, lambda: count(session))
+                session.add(Note(id=2))
+                session.flush()
+            session.add(Note(id=3))
+
+    await app.run(work)
+    assert app.stored == [1, 3]
