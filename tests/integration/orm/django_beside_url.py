@@ -1,0 +1,176 @@
+"""Django's ORM beside a participant with a URL of its own: `python -m … URL OTHER_URL WHEN`.
+
+`WHEN` is `early` if Django has connected before the coordinator opens, or `late` if it is imported
+afterwards. Django is configured once in a process, so this is a program.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext, suppress
+from contextvars import copy_context
+from functools import partial
+from typing import Any
+from urllib.parse import urlsplit
+
+import pymysql
+import pytest
+
+from syncpoint import Coordinator, TransactionAborted, TransactionError
+from syncpoint.mysql import MySQL
+from syncpoint.postgres import PostgreSQL
+
+TAKE = "UPDATE account SET balance = balance - 1 WHERE id = 'alice'"
+FIX = r"syncpoint\.django\.participant\('default'\)"
+
+
+def configure(url: str, other_url: str) -> None:
+    import django
+    from django.conf import settings
+
+    def describe(address: str) -> dict[str, object]:
+        parts = urlsplit(address)
+        return {
+            "ENGINE": f"django.db.backends.{parts.scheme}",
+            "NAME": parts.path[1:],
+            "USER": parts.username,
+            "PASSWORD": parts.password or "",
+            "HOST": parts.hostname,
+            "PORT": parts.port,
+        }
+
+    pymysql.install_as_MySQLdb()
+    databases = {"default": describe(url), "second": describe(url), "other": describe(other_url)}
+    settings.configure(DATABASES=databases)
+    django.setup()
+
+
+def execute(statement: str, alias: str = "default") -> Any:
+    from django.db import connections
+
+    with connections[alias].cursor() as cursor:
+        cursor.execute(statement)
+        return cursor.description and cursor.fetchall()[0][0]
+
+
+def read_balance(alias: str = "default") -> Any:
+    return execute("SELECT balance FROM account WHERE id = 'alice'", alias)
+
+
+def assert_refused(coordinator: Coordinator, write: Callable[[], object]) -> None:
+    """The write raises, and aborts the transaction even if the error is caught."""
+    with (
+        pytest.raises(TransactionAborted, match=FIX),
+        coordinator.blocking.transaction(),
+        pytest.raises(TransactionError, match=FIX),
+    ):
+        write()
+    assert read_balance() == 100
+
+
+def check_writes(coordinator: Coordinator, thread: ThreadPoolExecutor) -> None:
+    from django.db import connection, transaction
+
+    for statement in (TAKE, f"/* traced */ {TAKE}", "SELECT take()"):
+        write = partial(execute, statement)
+        assert_refused(coordinator, write)
+        assert_refused(coordinator, transaction.atomic(write))
+        assert_refused(coordinator, lambda w=write: thread.submit(copy_context().run, w).result())
+    assert_refused(coordinator, lambda: connection.cursor().callproc("take"))
+    assert_refused(coordinator, lambda: connection.cursor().executemany(TAKE, [()]))
+    if connection.vendor == "postgresql":
+        assert_refused(coordinator, lambda: connection.cursor().copy("COPY account FROM STDIN"))
+    with (
+        pytest.raises(TransactionAborted),
+        coordinator.blocking.transaction(),
+        transaction.atomic(),
+        suppress(TransactionError),
+    ):
+        execute("SELECT take()")
+
+
+async def check_asynchronous_write(coordinator: Coordinator) -> None:
+    from asgiref.sync import sync_to_async
+
+    async with coordinator:
+        with pytest.raises(TransactionError, match=FIX):
+            async with coordinator.transaction():
+                await sync_to_async(execute)(TAKE)
+
+
+def check_correct_work(coordinator: Coordinator, shop: PostgreSQL | MySQL) -> None:
+    from django.db import DatabaseError, connection, transaction
+
+    with coordinator.blocking.transaction() as outer:
+        for block in (nullcontext(), transaction.atomic()):
+            with block:
+                assert execute("SELECT upper(id) FROM account ORDER BY id FOR UPDATE") == "ALICE"
+        with pytest.raises(DatabaseError):
+            execute("SELECT missing()")
+        assert connection.get_autocommit()
+        if connection.vendor == "postgresql":
+            with connection.cursor().copy("COPY (SELECT 1 FROM account) TO STDOUT") as copy:
+                assert list(copy.rows())
+            with connection.chunked_cursor() as cursor:
+                cursor.execute("SELECT upper(id) FROM account ORDER BY id")
+                assert cursor.fetchone() == ("ALICE",)
+        execute(TAKE, "other")
+        execute("SELECT take()", "other")
+        coordinator.transactional(propagation="not_supported")(execute)(TAKE)
+        outer.after_end(lambda _: execute(TAKE))
+    assert (read_balance(), read_balance("other")) == (98, 98)
+    for fails in (True, False):
+        with suppress(KeyError), coordinator.blocking.transaction():
+            shop.blocking.enlist(connection)
+            execute(TAKE)
+            if fails:
+                raise KeyError
+    assert read_balance() == 97
+    execute("UPDATE account SET balance = 100")
+
+
+def check_snapshot(coordinator: Coordinator, shop: PostgreSQL | MySQL) -> None:
+    with coordinator.blocking.snapshot(shop):
+        with pytest.raises(TransactionError, match=f"outside the snapshot.*{FIX}"):
+            read_balance()
+        assert read_balance("other") == 98
+    assert read_balance() == 100
+
+
+def check_second_alias() -> None:
+    from syncpoint.django import participant
+
+    coordinator = Coordinator("memory:alias", cluster="shop", participants=[participant("default")])
+    with (
+        coordinator.blocking,
+        coordinator.blocking.transaction(),
+        coordinator.blocking.transaction(propagation="requires_new"),
+    ):
+        execute(TAKE, "second")
+    assert read_balance() == 99
+
+
+def main(url: str, other_url: str, when: str) -> None:
+    shop = (MySQL if url.startswith("mysql") else PostgreSQL)("shop", url)
+    coordinator = Coordinator("memory:", cluster="shop", participants=[shop])
+    with ThreadPoolExecutor(1) as thread:
+        if when == "early":
+            configure(url, other_url)
+            assert read_balance() == thread.submit(read_balance).result() == 100
+        with coordinator.blocking:
+            if when == "late":
+                assert "django" not in sys.modules
+                configure(url, other_url)
+            check_writes(coordinator, thread)
+            check_correct_work(coordinator, shop)
+            assert_refused(coordinator, partial(execute, TAKE))  # its enlistment has ended
+            check_snapshot(coordinator, shop)
+    asyncio.run(check_asynchronous_write(coordinator))
+    check_second_alias()
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
