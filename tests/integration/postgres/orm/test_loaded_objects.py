@@ -16,7 +16,6 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, rela
 from sqlalchemy.orm.attributes import flag_modified
 
 from syncpoint import ConfigurationError, Coordinator, TransactionAborted, TransactionError
-from syncpoint.coordinator.config import Settings
 from syncpoint.mysql import MySQL
 from syncpoint.postgres import PostgreSQL
 from tests.support.marks import long_except
@@ -75,13 +74,10 @@ class Library:
         self.is_async = driver in ("asyncpg", "aiomysql")
         self.engine = (create_async_engine if self.is_async else create_engine)(url)
 
-    def open(self, unenlisted_work="refuse", **options):
+    def open(self, **options):
         kind = PostgreSQL if self.engine.dialect.name == "postgresql" else MySQL
         self.participant = kind("library", self.engine, **options)
-        settings = Settings(unenlisted_work=unenlisted_work)
-        self.coordinator = Coordinator(
-            "memory:", cluster="shop", participants=[self.participant], settings=settings
-        )
+        self.coordinator = Coordinator("memory:", cluster="shop", participants=[self.participant])
         return self.coordinator if self.is_async else self._open_blocking()
 
     @asynccontextmanager
