@@ -19,7 +19,7 @@ class CallDifference(NamedTuple):
 
 
 _ERROR_RULE = "A status of 400 or above aborts the transaction"
-_STRICT_RULE = "flushed but uncommitted writes abort the transaction, even after status 200"
+_STRICT_RULE = "uncommitted changes abort the transaction, even after status 200"
 _ROLLBACK_EVENTS = ["+ after_rollback", "+ after_soft_rollback"]
 
 NO_EVENT = CallDifference("fires neither `after_commit` nor `after_rollback`", ["- after_commit"])
@@ -31,15 +31,8 @@ UNCOMMITTED_RESPONDS = CallDifference(
     _STRICT_RULE, ["- response 500", "+ response 200", "+ caller aborted"]
 )
 LATE_COMMIT = CallDifference(
-    "a later `commit()` loses its changes and logs `late-commit`",
-    [
-        "- before_commit",
-        "- after_insert",
-        "- after_commit",
-        "- row note",
-        "+ error logged",
-        "+ raised TransactionError",
-    ],
+    _STRICT_RULE,
+    ["- before_commit", "- after_insert", "- row note", "+ caller aborted", *_ROLLBACK_EVENTS],
 )
 UNSEEN_ROWS = CallDifference(
     "may not see the call's writes", ["- background sees 1", "+ background sees 0"]
