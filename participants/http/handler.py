@@ -209,6 +209,8 @@ class CallHandler:
         `status` is the handler's response status; an error status rolls back any work. The
         operation completes even if the caller is cancelled, and the votes are then discarded.
         """
+        if error is None and status < 400:
+            tasks.check_running_functions(self._running[call][1])
         task = asyncio.get_running_loop().create_task(self._end(call, status, error))
         self._end_tasks.add(task)
         task.add_done_callback(self._end_tasks.discard)
@@ -216,9 +218,7 @@ class CallHandler:
 
     async def _end(self, call: str, status: int, error: BaseException | None) -> str:
         transaction_id, transaction = self._running[call]
-        if error is None and status < 400:
-            tasks.check_running_functions(transaction)
-        elif error is None and transaction.has_branches:
+        if error is None and status >= 400 and transaction.has_branches:
             error = TransactionAborted(f"the service answered {status} after it had begun to work")
         unknown = await transaction.calls.check_outside_work()
         is_temporary = unknown is None and await _is_temporary_response(transaction, status)
