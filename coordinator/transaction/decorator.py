@@ -1,7 +1,7 @@
 """The implementation of `@coordinator.transactional`, including its retries and per-call locks.
 
 The decorator checks once, at definition time, whether the function is a coroutine function. Any
-other function runs in a synchronous transaction. If it then returns an awaitable or a generator,
+other function runs in a synchronous transaction. If a function returns a generator or a coroutine,
 its work has not happened yet, so the transaction aborts instead of committing too early.
 """
 
@@ -28,6 +28,7 @@ from ..errors import (
 )
 from ..locks import acquire
 from ..locks.lock import AsyncLock, BlockingLock, LockCoordinator
+from . import deferred
 from .context import (
     Propagation,
     PropagationAction,
@@ -38,6 +39,7 @@ from .context import (
     resolve_propagation,
     suspend_transaction,
 )
+from .deferred import DEFERRED_TYPES
 from .fingerprint import CallFingerprinter
 from .fingerprint_codec import CallFingerprint
 from .idempotency import ResultCodec, check_key
@@ -60,6 +62,10 @@ F = TypeVar("F", bound=Callable[..., Any])
 MAX_ATTEMPTS = 100
 _CAN_BEGIN = (Propagation.REQUIRED, Propagation.REQUIRES_NEW)
 _ALWAYS_TRANSACTIONAL = (*_CAN_BEGIN, Propagation.MANDATORY)
+_CONTEXT_MANAGER_FIX = (
+    "decorate the function that has the `with` statement, or put the context manager's body in a "
+    "block of coordinator.transaction() or coordinator.blocking.transaction()"
+)
 _TASK_FUNCTION_ATTRIBUTES = {
     "celery": "run",
     "click": "callback",
@@ -161,6 +167,8 @@ def _wrap_async(
             if action is PropagationAction.BEGIN:
                 await transaction.retry.begin_attempt(carried)
             result = await function(*args, **kwargs)
+            if type(result) in DEFERRED_TYPES:
+                body.check_async_result(result, action)
             if body.results is not None:
                 transaction.contents.attach(body.results.encode(result))
         except BaseException as error:
@@ -196,7 +204,10 @@ def _wrap_async(
         options = body.constant_options or body.options_for_call(args, kwargs)
         if action in body.plain_actions:
             async with TransactionScope(engine, options, action):
-                return await function(*args, **kwargs)
+                result = await function(*args, **kwargs)
+                if type(result) in DEFERRED_TYPES:
+                    body.check_async_result(result, action)
+                return result
         carried: RetryCallbacks = []
         started = time.time()
         attempt = 1
@@ -217,13 +228,14 @@ def _wrap_sync(function: F, body: _TransactionalFunction, host: LoopHost) -> F:
     operation = f"{body.name} is not a coroutine function, so its transaction"
     hint = body.hint
 
-    def call(args: Any, kwargs: Any) -> Any:
+    def call(action: PropagationAction, args: Any, kwargs: Any) -> Any:
         result = function(*args, **kwargs)
         if result is not None:
-            body.ensure_not_deferred(result)
+            body.check_sync_result(result, action)
         return result
 
     def run_once(
+        action: PropagationAction,
         options: TransactionOptions,
         args: Any,
         kwargs: Any,
@@ -235,7 +247,7 @@ def _wrap_sync(function: F, body: _TransactionalFunction, host: LoopHost) -> F:
         except AlreadyDecided as decided:
             return body.get_recorded_result(decided, options.fingerprint)
         try:
-            result = call(args, kwargs)
+            result = call(action, args, kwargs)
             if body.results is not None:
                 transaction.contents.attach(body.results.encode(result))
         except BaseException as error:
@@ -251,24 +263,24 @@ def _wrap_sync(function: F, body: _TransactionalFunction, host: LoopHost) -> F:
         action = resolve_propagation(body.config.propagation, body.name, active_transaction())
         if action is PropagationAction.NO_TRANSACTION:
             with _suspend_for(body.config.propagation):
-                return call(args, kwargs)
+                return call(action, args, kwargs)
         ensure_no_running_loop(operation, hint)
         options = body.constant_options or body.options_for_call(args, kwargs)
         if action in body.plain_actions:
             with BlockingTransactionScope(host, options):
-                return call(args, kwargs)
+                return call(action, args, kwargs)
         started = time.time()
         attempt = 1
         while True:
             try:
                 locking = body.get_locks_to_acquire(action, args, kwargs)
                 if locking is None:
-                    return run_once(options, args, kwargs)
+                    return run_once(action, options, args, kwargs)
                 with (
                     _note_commit_if_interrupted() as on_commit,
                     locking.hold_blocking(options.timeout, args, kwargs),
                 ):
-                    return run_once(options, args, kwargs, on_commit)
+                    return run_once(action, options, args, kwargs, on_commit)
             except Exception as error:
                 if not body.may_retry(action, attempt, error):
                     raise
@@ -384,15 +396,35 @@ class _TransactionalFunction:
             ) from decided
         return self.results.decode(decided.attachment)
 
-    def ensure_not_deferred(self, result: object) -> None:
-        """Raise `ConfigurationError` if the function returned an awaitable or a generator."""
+    def check_async_result(self, result: object, action: PropagationAction) -> None:
+        """Raise `ConfigurationError` unless one of the `DEFERRED_TYPES` may be returned."""
+        # The caller of a function that has joined can still run the work in the transaction.
+        if action is PropagationAction.BEGIN:
+            self._reject_deferred(result, blocking=False)
+
+    def check_sync_result(self, result: object, action: PropagationAction) -> None:
+        """Raise `ConfigurationError` if the function returned work that has yet to run."""
+        if type(result) in deferred.CONTEXT_MANAGER_TYPES and action is not PropagationAction.BEGIN:
+            return
+        if type(result) in DEFERRED_TYPES or inspect.isawaitable(result):
+            self._reject_deferred(result, blocking=True)
+
+    def _reject_deferred(self, result: object, *, blocking: bool) -> None:
+        if deferred.is_harmless_expression(result, blocking=blocking):
+            return
+        kind = type(result).__name__
+        if type(result) in deferred.CONTEXT_MANAGER_TYPES:
+            kind = "a context manager"
+            fix = _CONTEXT_MANAGER_FIX
+        elif inspect.isawaitable(result):
+            fix = self.hint if blocking else "await it in the function"
+        else:
+            fix = "return a list, or decorate the function that consumes it"
         if inspect.iscoroutine(result) or inspect.isgenerator(result):
             result.close()
-        elif not (inspect.isawaitable(result) or inspect.isasyncgen(result)):
-            return
         raise ConfigurationError(
-            f"{self.name} returned {type(result).__name__}, so its work had not happened yet when "
-            f"its transaction was to commit: {self.hint}"
+            f"{self.name} returned {kind}, so its work had not happened yet when its transaction "
+            f"was to commit: {fix}"
         )
 
 
@@ -480,7 +512,12 @@ def is_coroutine_function(function: Callable[..., Any]) -> bool:
 
 def ensure_decoratable(function: Any) -> None:
     name = get_function_name(function)
-    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+    if deferred.is_context_manager_function(function):
+        raise ConfigurationError(
+            f"{name} is a context manager, whose body runs only in its caller's `with` statement: "
+            f"{_CONTEXT_MANAGER_FIX}"
+        )
+    if deferred.is_generator_function(function):
         raise ConfigurationError(
             f"{name} is a generator function, whose body runs while its caller takes values: "
             "decorate the function that consumes it"

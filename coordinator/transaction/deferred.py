@@ -1,0 +1,63 @@
+"""Recognize functions and results whose work would run only after their transaction has ended."""
+
+from __future__ import annotations
+
+import contextlib
+import dis
+import functools
+import inspect
+from collections.abc import AsyncIterator, Iterator
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from typing import Any
+
+
+@contextlib.contextmanager
+def _sample() -> Iterator[None]:
+    yield
+
+
+@contextlib.asynccontextmanager
+async def _async_sample() -> AsyncIterator[None]:
+    yield
+
+
+# contextlib has no public names for its wrappers or their results.
+_CONTEXT_MANAGER_CODES = (_sample.__code__, _async_sample.__code__)
+CONTEXT_MANAGER_TYPES = (type(_sample()), type(_async_sample()))
+DEFERRED_TYPES = frozenset(
+    (GeneratorType, AsyncGeneratorType, CoroutineType, *CONTEXT_MANAGER_TYPES)
+)
+"""The types of the results that hold a function's body which has yet to run."""
+
+_COLLECTIONS: tuple[Any, ...] = ([], (), set(), {}, {}.values(), {}.items())
+_IN_MEMORY_TYPES = {*map(type, _COLLECTIONS), *(type(iter(each)) for each in _COLLECTIONS)}
+
+
+def is_generator_function(function: object) -> bool:
+    """Return True if calling `function` only creates a generator.
+
+    A wrapper around a generator function does not count, because it may consume the generator.
+    """
+    candidates = (function, type(function).__call__)
+    return any(
+        inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each) for each in candidates
+    )
+
+
+def is_context_manager_function(function: object) -> bool:
+    """Return True for the result of `@contextmanager` or `@asynccontextmanager`."""
+    while isinstance(function, functools.partial):
+        function = function.func
+    return getattr(function, "__code__", None) in _CONTEXT_MANAGER_CODES
+
+
+def is_harmless_expression(result: object, *, blocking: bool) -> bool:
+    """Return True for a generator expression that cannot hold any of its transaction's work."""
+    if not isinstance(result, GeneratorType) or result.gi_code.co_name != "<genexpr>":
+        return False
+    if not blocking:  # work in that transaction needs `await`
+        return True
+    source = inspect.getgeneratorlocals(result).get(".0")
+    operations = [instruction.opname for instruction in dis.get_instructions(result.gi_code)]
+    has_call = any(name.startswith("CALL") and "INTRINSIC" not in name for name in operations)
+    return type(source) in _IN_MEMORY_TYPES and operations.count("FOR_ITER") == 1 and not has_call
