@@ -23,7 +23,7 @@ client = httpx.Client(transport=services.blocking.transport(), timeout=None)
 
 @coordinator.transactional(propagation="mandatory")
 def forward(environ, start_response):
-    client.post(f"{url}/give?amount=30").raise_for_status()
+    client.post(f"{url}/give?{environ['QUERY_STRING']}").raise_for_status()
     start_response("200 OK", [])
     return [b""]
 
@@ -56,4 +56,5 @@ async def test_transaction_passes_through_a_service_of_0_9_0(
             async with shop.coordinator, shop.client, shop.coordinator.transaction():
                 await shop.take()
                 await shop.call()
+                await shop.call(who="nobody")  # a later call's header has a field that 0.9.0 lacks
             assert shop.balances() == (70, 130)

@@ -112,3 +112,25 @@ async def test_only_thread_gets_row_of_committed_branch(tmp_path, database):
                 await until(lambda: query(database, "SELECT 1 FROM pg_locks WHERE NOT granted"))
             assert (await waiter).text == "given 5"
     assert query(database, BALANCE) == [(135,)]
+
+
+async def test_view_that_reads_an_earlier_write_needs_the_declaration(
+    tmp_path, database, monkeypatch
+):
+    monkeypatch.setenv("USE_ORM", "1")
+    log = f"sqlite:///{tmp_path / 'syncpoint.db'}"
+    async with django("wsgi", log, database) as url:
+        services = Services("services", url, secret=SECRET)
+        coordinator = Coordinator(log, cluster="shop", participants=[services], settings=SETTINGS)
+        client = httpx.AsyncClient(transport=services.transport(), base_url=url, timeout=60)
+
+        @coordinator.transactional
+        async def give_and_read(params):
+            await client.get("/give_orm")
+            await client.get("/read_orm", params=params)
+
+        async with coordinator, client:
+            with pytest.raises(TransactionAborted, match=r"read table public\.account"):
+                await give_and_read({})
+            await give_and_read({"independent": True})
+        assert query(database, BALANCE) == [(130,)]

@@ -22,7 +22,11 @@ from werkzeug.serving import make_server
 
 from syncpoint import Coordinator, TransactionError
 from syncpoint.django import participant
-from syncpoint.http import TransactionMiddleware, WSGITransactionMiddleware
+from syncpoint.http import (
+    TransactionMiddleware,
+    WSGITransactionMiddleware,
+    declare_calls_independent,
+)
 from syncpoint.postgres import PostgreSQL
 from tests.support.participants.http.services import SECRET, SETTINGS
 
@@ -85,7 +89,15 @@ def give_orm(request: HttpRequest) -> HttpResponse:
     return HttpResponse("given")
 
 
+def read_orm(request: HttpRequest) -> HttpResponse:
+    if "independent" in request.GET:
+        declare_calls_independent()
+    connection.cursor().execute("SELECT * FROM account")
+    return HttpResponse()
+
+
 urlpatterns = [
+    path("read_orm", read_orm),
     path("give_orm", give_orm),
     path("give", give),
     path("give_async", give_async),
