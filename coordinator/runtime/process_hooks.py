@@ -33,13 +33,14 @@ still rejected when it is defined.
 Some hooks outlast `close()`. Python cannot remove an audit hook, so it stays and checks nothing.
 The fork and exit handlers stay too, and touch only Syncpoint's own state.
 
-If SQLAlchemy is imported, opening a PostgreSQL participant adds listeners to `Engine` and
-`Session`. Inside a transaction they detect writes that were not enlisted, and query each new
-connection of another engine for its database. They also keep the SQL of each open PostgreSQL
-transaction for `enlist`: at most 1,000 statements and a million characters, and of the parameters
-only the names of settings. They are not removed, because SQLAlchemy fails a session whose listeners
-change during an event. For the same reason, open the coordinator at startup if your own code
-listens to these events.
+Opening a SQL participant adds listeners to SQLAlchemy's `Engine` and `Session`, or an import hook
+that adds them once the application imports SQLAlchemy. Inside a transaction they refuse writes that
+were not enlisted, and query each new connection of another engine for its database. They also keep
+the SQL of each open PostgreSQL transaction for `enlist`: at most 1,000 statements and a million
+characters, and of the parameters only the names of settings. They are not removed, because
+SQLAlchemy fails a session whose listeners change during an event. For the same reason, open the
+coordinator at startup if your own code listens to these events. Django's connections get a similar
+check.
 """
 
 from __future__ import annotations

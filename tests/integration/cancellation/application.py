@@ -84,7 +84,7 @@ class Application(AsyncExitStack):
         return self.engine
 
     def add_coordinator(self, *participants):
-        settings = Settings(own_tasks=True, drain_timeout=2)
+        settings = Settings(drain_timeout=2)
         coordinator = Coordinator(
             self._log, cluster="shop", participants=participants, settings=settings
         )

@@ -15,7 +15,7 @@ from sqlalchemy import create_engine, util
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from syncpoint import ConfigurationError, Coordinator, Settings, TransactionError
+from syncpoint import ConfigurationError, Coordinator, TransactionError
 from syncpoint.mysql import MySQL
 from syncpoint.postgres import PostgreSQL
 from tests.integration.differential.comparison import KINDS, Setup
@@ -227,10 +227,7 @@ def test_unenlisted_write_is_refused_before_a_rejoin(databases, driver: str, sou
         engine.connect().close()  # it outlasts the outage
         given = engine if source == "engine" else outage.database.url
         participant = ADAPTERS[main.kind]("main", given)
-        settings = Settings(unenlisted_work="refuse")
-        coordinator = Coordinator(
-            "memory:", cluster="shop", participants=[participant], settings=settings
-        )
+        coordinator = Coordinator("memory:", cluster="shop", participants=[participant])
         stack.callback(coordinator.blocking.close)
         outage.begin(participant)
 

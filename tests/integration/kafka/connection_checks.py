@@ -192,7 +192,7 @@ async def joined_object_equals_plain_send(caller, url):
         with suppress(TransactionError):
             await caller.send(key=1)
 
-    stamp = await caller.run_global(commit, Memory("other"), unenlisted_work="refuse")
+    stamp = await caller.run_global(commit, Memory("other"))
     with pytest.raises(TransactionAborted, match="key must be"):
         await caller.run_global(swallow_invalid_record)
     columns = "to_jsonb(entry) - 'id', extract(epoch FROM created_at) * 1000000"

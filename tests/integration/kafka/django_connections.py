@@ -91,7 +91,7 @@ async def driver_connection_of_alias_joins(caller, url):
     async def send():
         caller.events.send("orders", "joined", connection=connection.connection)
 
-    await caller.run_global(send, unenlisted_work="refuse")
+    await caller.run_global(send)
     assert read_values(url) == ["joined"]
 
 

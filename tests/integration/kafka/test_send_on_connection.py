@@ -321,7 +321,7 @@ async def test_object_of_participant_has_joined(url, kind, method, has_engine):
                 caller.connection = await resolve(getattr(caller.database_api, method)())
             await caller.send("joined")
 
-        await caller.run_global(send, unenlisted_work="refuse")
+        await caller.run_global(send)
     assert read_values(url) == ["joined"]
 
 

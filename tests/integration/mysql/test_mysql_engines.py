@@ -12,7 +12,6 @@ from sqlalchemy.orm import Session
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from syncpoint import (
-    Settings,
     TransactionAborted,
     TransactionError,
 )
@@ -42,7 +41,7 @@ async def open_shop(database, driver, engine_options=(), **options):
     create = create_engine if driver in BLOCKING_DRIVERS else create_async_engine
     engine = create(database.engine_url(driver), **dict(engine_options))
     stock = MySQL("stock", options.pop("url", engine), **options)
-    shop = EngineService(engine, stock, Settings(unenlisted_work="refuse"))
+    shop = EngineService(engine, stock)
     try:
         async with shop.coordinator:
             yield shop

@@ -1,4 +1,4 @@
-"""Barrier steps, `rolled_back` and `unenlisted_work` with engines on asyncpg and psycopg2."""
+"""Barrier steps, `rolled_back` and unenlisted writes with engines on asyncpg and psycopg2."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from syncpoint import Coordinator, Sagas, Settings
+from syncpoint import Coordinator, Sagas
 from syncpoint.testing import rolled_back, rolled_back_blocking
 from tests.support.participants.postgres.bank import TAKE
 from tests.support.participants.postgres.barriers import balance
@@ -25,7 +25,6 @@ async def application(request, database):
         "memory:",
         cluster="bank",
         participants=[application.accounts],
-        settings=Settings(unenlisted_work="refuse"),
     )
     yield application
     await application.close()
