@@ -42,7 +42,7 @@ from syncpoint.adapter import (
 )
 
 from ..orm import is_retryable
-from ..orm.interface import note_statement
+from ..orm.interface import SessionWatcher, note_statement
 from ..orm.savepoint_statements import note_sql
 from .database import MySQLDatabase
 from .deadlines import GRACE_SECONDS, DeadlineLocks
@@ -120,6 +120,7 @@ class MySQLBranch:
         self.is_demoted = False
         """True once the server was found read-only, so that its sessions must not be reused."""
         self.statement_lock: AbstractContextManager[object] | None = None
+        self.watcher: SessionWatcher | None = None
         self.is_provided = False
         """True on a connection of a `ParticipantPool`, whose state must not outlive the branch."""
         self.has_written = False
@@ -321,6 +322,8 @@ class MySQLBranch:
         """
         self.is_lent = True
         self.before_statement(statement)
+        if self.watcher is not None and statement is not None:
+            self.watcher.note_statement(statement, None)
         try:
             yield
         except BaseException as error:

@@ -259,16 +259,12 @@ async def test_batch_shares_session_state_and_callbacks(broker, topic, billing):
     assert steps == ["starts", "inherits", "flushes", "flushes"] * 2
 
 
-@pytest.mark.parametrize(
-    ("auto_enlist", "expected"),
-    [(False, ["", "x", "xx", "xxx"]), ("strict", [""] * 4)],
-)
-async def test_batch_flushes_what_a_commit_would(broker, topic, database, auto_enlist, expected):
+async def test_batch_flushes_what_a_commit_would(broker, topic, database):
     await publish(broker.bootstrap_servers, topic, notes(0, 3))
     create_tables(database)
     query(database, "INSERT INTO author (name) VALUES ('')")
     engine = create_async_engine(sqlalchemy_url(database))
-    ledger = PostgreSQL("ledger", engine, auto_enlist=auto_enlist)
+    ledger = PostgreSQL("ledger", engine)
     events = Kafka("events", broker.bootstrap_servers, mode="last_resource")
     coordinator = Coordinator("memory:", cluster="shop", participants=[ledger, events])
     authors = []
@@ -276,7 +272,7 @@ async def test_batch_flushes_what_a_commit_would(broker, topic, database, auto_e
     outcomes = []
 
     async def append(record: ConsumerRecord) -> None:
-        session = AsyncSession(engine) if auto_enlist else await ledger.session()
+        session = await ledger.session()
         authors.append(await session.get(Author, 1))  # keeps it in the identity map
         seen.append(str(authors[-1].name))
         authors[-1].name = Author.name + "x"
@@ -289,7 +285,31 @@ async def test_batch_flushes_what_a_commit_would(broker, topic, database, auto_e
         await until(lambda: len(outcomes) >= 3 or task.done())
     await engine.dispose()
     assert outcomes == [Outcome.COMMITTED] * 3
-    assert seen + names(database) == expected
+    assert seen + names(database) == ["", "x", "xx", "xxx"]
+
+
+async def test_batch_with_uncommitted_changes_aborts(broker, topic, database):
+    await publish(broker.bootstrap_servers, topic, notes(0, 3))
+    create_tables(database)
+    engine = create_async_engine(sqlalchemy_url(database))
+    ledger = PostgreSQL("ledger", engine, auto_enlist="strict")
+    events = Kafka("events", broker.bootstrap_servers, mode="last_resource")
+    coordinator = Coordinator("memory:", cluster="shop", participants=[ledger, events])
+    outcomes = []
+
+    async def add_author(record: ConsumerRecord) -> None:
+        AsyncSession(engine).add(Author(name="lost"))
+        require_transaction("add_author()").after_end(outcomes.append)
+
+    consumer = Consumer(
+        coordinator, events, topic, topic, timeout=PATIENCE, records_per_transaction=3
+    )
+    with suppress(TransactionAborted):
+        async with coordinator, running(consumer, add_author):
+            await until(lambda: outcomes)
+    await engine.dispose()
+    assert set(outcomes) == {Outcome.ABORTED}
+    assert names(database) == []
 
 
 async def test_batch_keeps_objects_pending_for_before_commit_listeners(

@@ -152,6 +152,51 @@ async def test_connection_that_bypasses_the_engine_warns_once(database, caplog):
     )
 
 
+def create_listened_engine(database, driver, statement):
+    create = create_async_engine if driver == "asyncpg" else create_engine
+    engine = create(sqlalchemy_url(database, driver))
+
+    @event.listens_for(getattr(engine, "sync_engine", engine), "connect")
+    def set_up(connection, _):
+        connection.cursor().execute(statement)
+        connection.commit()
+
+    return engine
+
+
+@pytest.mark.parametrize("driver", ["asyncpg", "psycopg2"])
+@pytest.mark.parametrize("name", ["search_path", "role", "app.tenant"])
+async def test_connection_that_would_skip_a_listeners_tenant_is_rejected(database, driver, name):
+    statement = f"SET {name} TO pg_read_all_data"
+    query(database, "CREATE POLICY own ON account USING (current_setting('app.tenant') = 'a')")
+    engine = create_listened_engine(database, driver, statement)
+    async with opened(engine) as (coordinator, accounts):
+        with pytest.raises(ConfigurationError, match=f"set {name}, .* configure="):
+            async with coordinator.transaction():
+                await accounts.connection()
+        with pytest.raises(ConfigurationError, match=f"set {name}, "):
+            await asyncio.to_thread(coordinator.transactional(accounts.blocking.connection))
+    query(database, "DROP POLICY own ON account")
+
+
+@pytest.mark.parametrize("driver", ["asyncpg", "psycopg2"])
+async def test_connection_may_skip_listeners_that_are_harmless_or_repeated(database, driver):
+    harmless = create_listened_engine(database, driver, "SET lock_timeout = '9s'")
+    assert await fetch_on_own_connection(harmless, "SELECT 1") == (1,)
+
+    async def configure(connection):
+        await connection.execute(statement)
+
+    statement = "SET search_path = birch, public"
+    engine = create_listened_engine(database, driver, statement)
+    async with (
+        opened(engine, configure=configure) as (coordinator, accounts),
+        coordinator.transaction(),
+    ):
+        cursor = await (await accounts.connection()).execute("SHOW search_path")
+        assert await cursor.fetchone() == ("birch, public",)
+
+
 async def test_own_connections_use_the_connect_args_of_asyncpg(database):
     url, calls = make_url(database), []
 

@@ -65,7 +65,6 @@ def _django(name: str, *differences: CallDifference) -> Endpoints:
 _SQLALCHEMY = {
     **_both("commit", NO_EVENT),
     **_both("own_session", NO_EVENT),
-    **_both("no_commit"),
     "plain/error_after_commit": [ERROR_UNDOES_ROW, ERROR_EVENTS],
     "decorated/error_after_commit": [ERROR_ABORTS],
 }
@@ -73,6 +72,8 @@ _SQLALCHEMY = {
 ENDPOINTS: dict[str, Endpoints] = {
     "fastapi": {
         **_SQLALCHEMY,
+        "plain/no_commit": [UNCOMMITTED_ABORTS],
+        "decorated/no_commit": [UNCOMMITTED_RESPONDS],
         **_both("savepoint", NO_EVENT),
         **_both("begin_in_dependency", NO_EVENT),
         **_both("background", NO_EVENT, UNSEEN_ROWS, OUTLASTS_ABORT),
@@ -89,6 +90,8 @@ ENDPOINTS: dict[str, Endpoints] = {
     },
     "flask": {
         **_SQLALCHEMY,
+        "plain/no_commit": [],  # its teardown closes the session before the response
+        "decorated/no_commit": [UNCOMMITTED_RESPONDS],
         **_both("scoped", NO_EVENT),
         **_both("stream", NO_EVENT),
         **_both("on_close", NO_EVENT, CLOSE_JOINS),
