@@ -24,11 +24,11 @@ _LIST_ENDS = frozenset(
 
 
 @cache_by_text
-def find_tables(statement: str) -> tuple[frozenset[str], frozenset[str]]:
+def find_tables(statement: str, schema: str) -> tuple[frozenset[str], frozenset[str]]:
     """Return the lowercase names of the tables that are read, and of those that are written.
 
-    A name has its database only if the statement gives it. Outside its subqueries, all tables of an
-    UPDATE or a DELETE count as written.
+    Each name begins with its database, which defaults to `schema`. Outside its subqueries, all
+    tables of an UPDATE or a DELETE count as written.
     """
     is_insert = find_command(statement, "mysql") in _INSERTS
     if is_insert and ";" not in statement and "select" not in statement.lower():
@@ -39,7 +39,11 @@ def find_tables(statement: str) -> tuple[frozenset[str], frozenset[str]]:
         sources, targets = _list_tables([each for each in tokens if not each.startswith("/*")])
         reads.update(sources)
         writes.update(targets)
-    return frozenset(reads), frozenset(writes)
+    return _qualify(reads, schema), _qualify(writes, schema)
+
+
+def _qualify(names: set[str], schema: str) -> frozenset[str]:
+    return frozenset(name if "." in name else f"{schema.lower()}.{name}" for name in names)
 
 
 def _list_tables(tokens: list[str]) -> tuple[list[str], list[str]]:

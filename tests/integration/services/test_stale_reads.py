@@ -24,7 +24,7 @@ from syncpoint.mysql import MySQL
 from syncpoint.participants.http.messages import VOTES_HEADER
 from syncpoint.postgres import PostgreSQL
 from tests.support.participants.http.services import SECRET, LossyTransport, serving, serving_wsgi
-from tests.support.participants.mysql.clients import execute
+from tests.support.participants.mysql.clients import connect, execute
 from tests.support.participants.postgres.orm import sqlalchemy_url
 from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import gids, new_database, query
@@ -365,19 +365,31 @@ async def test_refresh_in_flask_needs_the_declaration(cluster, ledger, driver):
     assert await count_charges(ledger) == 2
 
 
-async def test_stale_read_on_mysql_aborts_and_loops_of_writes_commit(cluster, mysql_database):
+@pytest.mark.parametrize("is_enlisted", [False, True])
+async def test_stale_read_on_mysql_aborts_and_loops_of_writes_commit(
+    cluster, mysql_database, is_enlisted
+):
     mysql_database.query("CREATE TABLE charge (id serial PRIMARY KEY, amount int)")
     participant = MySQL("ledger", mysql_database.url)
 
     async def run(statements):
+        if is_enlisted:
+            connection = await cluster.stack.enter_async_context(
+                connect("aiomysql", mysql_database)
+            )
+            await participant.enlist(connection)
         for statement in statements:
             await execute(await participant.connection(), statement)
 
     await cluster.connect(await cluster.serve(participant, run))
-    for statements, status in [([SUM], 200), ([SUM], 404), ([SUM, INSERT], 200)]:
-        async with cluster.refused(r"read table \w+\.charge, "):
+    message = "may have read a table after" if is_enlisted else r"read table \w+\.charge, "
+    for statements in ([SUM], [SUM, INSERT]):
+        async with cluster.refused(message):
             await cluster.call(INSERT)
-            await cluster.call(*statements, status=status)
+            await cluster.call(*statements)
+    async with cluster.refused("answered 404|HTTPException" if is_enlisted else message):
+        await cluster.call(INSERT)
+        await cluster.call(SUM, status=404)
     async with cluster.caller.transaction():
         for number in (1, 2):
             await cluster.call(f"INSERT INTO charge VALUES (10{number}, 1)")

@@ -39,4 +39,7 @@ from syncpoint.participants.mysql.table_names import find_tables
     ids=lambda value: value[:40],
 )
 def test_find_tables(statement: str, reads: str, writes: str) -> None:
-    assert find_tables(statement) == (set(reads.split()), set(writes.split()))
+    found = find_tables(statement, "Own")
+    assert all("." in name for names in found for name in names)
+    shortened = [{name.removeprefix("own.") for name in names} for names in found]
+    assert shortened == [set(reads.split()), set(writes.split())]
