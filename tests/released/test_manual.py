@@ -59,6 +59,13 @@ PARTS = {
         f"{HOWTO}/test_separate_services_page.py",
         f"{HOWTO}/test_shop_example.py",
     ),
+    "processes": (
+        f"{HOWTO}/test_error_responses.py",
+        f"{HOWTO}/test_gevent.py",
+        f"{HOWTO}/test_process_page.py",
+        f"{HOWTO}/test_publishing_pages.py",
+        f"{HOWTO}/test_workers.py",
+    ),
     "orders": ("-m", "", f"{HOWTO}/test_orders_service.py"),
     "shop": (
         "-m",
@@ -68,12 +75,29 @@ PARTS = {
     "tutorial": ("-m", "", "tests/repository/docs/test_tutorial.py"),
 }
 """The arguments of each run of pytest. An empty `-m` includes the tests that are marked `long`."""
+SESSION_EXAMPLES = f"{HOWTO}/test_transactions_page.py::test_reference_session_examples"
+BREAKS = {
+    f"{SESSION_EXAMPLES}[True-uncommitted0]": "auto_enlist=True has been removed",
+    f"{SESSION_EXAMPLES}[strict-uncommitted1]": "call the session's commit() in the function",
+}
+"""The recorded tests that the upgrade guide says must now fail, each with a part of its error."""
 
 
 @pytest.mark.timeout(TIMEOUT + 20)  # each part is a whole run of pytest
 @pytest.mark.parametrize("part", [part if part == "readme" else long(part) for part in PARTS])
 def test_manual_behaves_as_released(part, tmp_path):
     project = assemble_project(RELEASE_0_9_0, tmp_path)
-    result = run_tests(project, *PARTS[part])
+    result = run_tests(project, *PARTS[part], *(f"--deselect={test}" for test in BREAKS))
     print(result.stdout, result.stderr)
     assert result.returncode == 0
+
+
+@pytest.mark.long
+@pytest.mark.timeout(TIMEOUT + 20)
+@pytest.mark.parametrize("test", BREAKS, ids=lambda test: test.partition("::")[2])
+def test_intended_break_names_its_fix(test, tmp_path):
+    result = run_tests(assemble_project(RELEASE_0_9_0, tmp_path), test)
+    print(result.stdout, result.stderr)
+    assert result.returncode == pytest.ExitCode.TESTS_FAILED
+    errors = [line for line in result.stdout.splitlines() if line.startswith("E ")]
+    assert any(BREAKS[test] in line for line in errors)
