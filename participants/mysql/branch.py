@@ -550,6 +550,9 @@ class MySQLBranch:
         """Roll back the branch in any state. Raises `TransactionError` while it is in doubt."""
         # After XA ROLLBACK, a body that still runs would use its own connection in autocommit.
         is_in_use = not (self._is_pooled or self.transaction.is_left)
+        # So would the endpoint of an interrupted call. A conformance trial lacks the attribute.
+        if not (self._is_pooled or self.is_in_orm):
+            is_in_use |= getattr(self.transaction, "is_interrupted", False)
         # A running statement would delay XA ROLLBACK, so `abandon` kills its session instead.
         is_in_use |= self._running is not None  # an ORM's statement does not take the lock
         if self.session is not None and (is_in_use or self.session.lock.locked()):

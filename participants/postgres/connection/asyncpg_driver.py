@@ -16,11 +16,12 @@ from typing import Any
 import asyncpg
 
 from syncpoint.coordinator.errors import one_line
+from syncpoint.coordinator.runtime.frames import iter_frames
 
 from ..sql.parameters import Parameter, bind_parameters, inline_parameters
 from ..sql.responses import PostgresReply, is_replication_warning
 from . import asyncpg_binding
-from .driver import ConnectionState, Driver
+from .driver import ConnectionState, Driver, reject_reset
 
 _NULL = r"\N"
 _EXECUTORS = ("query", "bind_execute", "bind_execute_many", "copy_in")
@@ -74,6 +75,7 @@ class AsyncpgDriver(Driver):
         protocol = getattr(self.raw, "_protocol", None)
         if not hasattr(protocol, "__dict__"):
             return
+        reset_query = self.raw.get_reset_query()
 
         async def report_success(sending: Awaitable[Any], subject: Any) -> Any:
             result = await sending
@@ -81,6 +83,8 @@ class AsyncpgDriver(Driver):
             return result
 
         def watched(send: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+            if args and args[0] is reset_query and _is_reset_by_application():
+                reject_reset()  # it has rolled back, but the session stays read-only
             if not is_wanted():
                 return send(*args, **options)
             return report_success(send(*args, **options), args[0] if args else options["state"])
@@ -158,6 +162,12 @@ class AsyncpgDriver(Driver):
     def disconnect(self) -> None:
         with suppress(asyncpg.InterfaceError, RuntimeError):  # its event loop may be closed
             self.raw.terminate()
+
+
+def _is_reset_by_application() -> bool:
+    """Return True inside `Connection.reset`, unless a pool is taking the connection back."""
+    calls = {(frame.f_globals.get("__name__"), frame.f_code.co_name) for frame in iter_frames()}
+    return ("asyncpg.connection", "reset") in calls and ("asyncpg.pool", "release") not in calls
 
 
 @contextmanager

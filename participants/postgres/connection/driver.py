@@ -12,13 +12,17 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from enum import Enum, auto
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NoReturn
+
+from syncpoint.coordinator.errors import usage_error
 
 from ..sql.parameters import Parameter
 from ..sql.responses import PostgresReply
 
 StatementHook = Callable[[str], Awaitable[None] | None]
 """Receives a statement's text, and returns anything that must complete before it is sent."""
+
+RESET_FIX = "call reset() after the transaction, and leave its end to the transactional function"
 
 
 class ConnectionState(Enum):
@@ -42,6 +46,11 @@ class Driver(ABC):
 
     def __init__(self, raw: Any) -> None:
         self.raw = raw
+
+    @property
+    def was_reset(self) -> bool:
+        """True if the owner has removed the guard against writes that follow the branch."""
+        return False
 
     @property
     @abstractmethod
@@ -84,7 +93,10 @@ class Driver(ABC):
 
     @abstractmethod
     def watch(self, is_wanted: Callable[[], bool], report: Callable[[str], None]) -> None:
-        """Report the text of each statement that succeeds, if `is_wanted` when it is sent."""
+        """Report the text of each statement that succeeds, if `is_wanted` when it is sent.
+
+        Also keep the driver's `reset()` from removing the guards of the branch unnoticed.
+        """
 
     @abstractmethod
     def stop_watching(self) -> None:
@@ -119,3 +131,8 @@ class Driver(ABC):
 
     def close(self) -> None:  # noqa: B027
         """Free a disconnected connection, if necessary; called in its owner's task or thread."""
+
+
+def reject_reset() -> NoReturn:
+    """Raise `TransactionError` in place of a driver's `reset()`."""
+    raise usage_error(f"a connection of a global transaction cannot be reset: {RESET_FIX}")

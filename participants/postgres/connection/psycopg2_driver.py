@@ -18,12 +18,12 @@ from typing import Any
 import psycopg2
 from psycopg2 import extensions, sql
 
-from syncpoint.coordinator.errors import ConfigurationError, one_line
+from syncpoint.coordinator.errors import ConfigurationError, one_line, usage_error
 from syncpoint.coordinator.runtime.loop_thread import run_in_thread
 
 from ..sql.parameters import Parameter, inline_parameters
 from ..sql.responses import PostgresReply
-from .driver import ConnectionState, Driver
+from .driver import RESET_FIX, ConnectionState, Driver, reject_reset
 
 _STATES = {
     extensions.TRANSACTION_STATUS_IDLE: ConnectionState.IDLE,
@@ -80,6 +80,10 @@ class Psycopg2Driver(Driver):
         return _STATES.get(self.raw.info.transaction_status, ConnectionState.CLOSED)
 
     @property
+    def was_reset(self) -> bool:
+        return not self.raw.readonly  # see `begin`
+
+    @property
     def backend_pid(self) -> int:
         return int(self.raw.info.backend_pid)
 
@@ -124,11 +128,16 @@ class Psycopg2Driver(Driver):
         self._own_factory = self.raw.cursor_factory
         _watchers[id(self.raw)] = is_wanted, report
         factory = self._own_factory or extensions.cursor
+        if hasattr(self.raw, "__dict__"):  # only a subclass allows this
+            self.raw.reset = reject_reset
+            factory = self._own_factory or type(self.raw.cursor())  # it may have its own default
         if isinstance(factory, type):
             self.raw.cursor_factory = _derive_watched_cursor(factory)
 
     def stop_watching(self) -> None:
         is_watching = _watchers.pop(id(self.raw), None) is not None
+        if is_watching and hasattr(self.raw, "__dict__"):
+            del self.raw.reset
         if is_watching and hasattr(self.raw.cursor_factory, "syncpoint_is_watched"):
             self.raw.cursor_factory = self._own_factory
 
@@ -194,11 +203,16 @@ class Psycopg2Driver(Driver):
 
 @lru_cache(maxsize=100)
 def _derive_watched_cursor(cls: type) -> type:
-    """Return a subclass whose statements are reported while their connection is watched."""
+    """Return a subclass that checks and reports the statements of a watched connection."""
 
     def wrap(name: str, fixed_text: str = "") -> Callable[..., Any]:
         def method(cursor: Any, /, *args: Any, **options: Any) -> Any:
             watcher = _watchers.get(id(cursor.connection))
+            if watcher is not None and not cursor.connection.readonly:
+                raise usage_error(
+                    "the psycopg2 connection was changed by reset() or set_session() in a global "
+                    f"transaction, so this statement would commit on its own: {RESET_FIX}"
+                )
             if watcher is None or not watcher[0]():
                 return getattr(cls, name)(cursor, *args, **options)
             result = getattr(cls, name)(cursor, *args, **options)
@@ -212,6 +226,7 @@ def _derive_watched_cursor(cls: type) -> type:
 
     methods = {name: wrap(name) for name in ("execute", "executemany", "copy_expert")}
     methods["copy_from"] = wrap("copy_from", "COPY FROM STDIN")
+    methods["callproc"] = wrap("callproc", "SELECT function()")
     return type(cls.__name__, (cls,), {**methods, "syncpoint_is_watched": True})
 
 

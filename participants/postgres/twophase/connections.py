@@ -497,6 +497,8 @@ class DriverConnection:
         reason = f"{RAW_COMMIT} or by {session.driver.name} to {self._name}"
         if not session.guard:
             reason += ", where work that bypassed SQLAlchemy may have been committed"
+        elif session.driver.was_reset:
+            reason += ", and after its reset() any later statements may have been committed"
         elif session.is_pooled and not session.defers_guard:
             reason += ", and behind its pooler any later statements may have been committed"
         reason += ": leave the end to the transactional function"
@@ -517,6 +519,9 @@ class DriverConnection:
             return
         # After a ROLLBACK, the statements of a function that still runs would escape the branch.
         may_continue = (transaction.blocking or session.is_pooled) and not transaction.is_left
+        if transaction.is_callee and not session.defers_guard:
+            # A call returns the connection to its owner even if the endpoint still runs.
+            may_continue = transaction.is_interrupted or not transaction.is_left
         try:
             if may_continue or session.driver.state is ConnectionState.BUSY:
                 session.close()

@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 import threading
 from concurrent.futures import Future
-from contextlib import closing, suppress
+from contextlib import suppress
+from contextvars import Context
 from unittest.mock import Mock
 
 import httpx
-import psycopg
-import psycopg2
 import pytest
 from fastapi import Response
 from sqlalchemy import NullPool, create_engine, make_url, text
@@ -21,7 +20,6 @@ from syncpoint.coordinator.transaction import tasks
 from syncpoint.http import Services, TransactionMiddleware
 from syncpoint.postgres import PostgreSQL
 from tests.support.participants.http.services import SECRET, SETTINGS, Shop, serving
-from tests.support.servers.postgres import query
 from tests.support.waiting import PATIENCE, until
 
 
@@ -77,7 +75,8 @@ async def test_endpoint_thread_stays_in_interrupted_call(ending, is_decorated, t
                 timer = send.__self__.timer if ending == "deadline" else inner
                 cancel = asyncio.current_task().cancel
                 interrupt = cancel if ending == "cancel" else lambda: timer.reschedule(0)
-                workers.append(asyncio.create_task(work_independently(interrupt)))
+                work = work_independently(interrupt)
+                workers.append(asyncio.create_task(work, context=Context()))
                 await asyncio.to_thread(endpoint)
         except TimeoutError:
             if ending == "timeout":
@@ -98,51 +97,6 @@ async def test_endpoint_thread_stays_in_interrupted_call(ending, is_decorated, t
             await workers[0]
             assert await shop.settled() == (105, 105)
             assert isinstance(late_write.exception(), TransactionError)
-
-
-@pytest.mark.parametrize("driver", [psycopg, psycopg2], ids=["psycopg", "psycopg2"])
-@pytest.mark.parametrize("is_decorated", [True, False])
-async def test_driver_connection_commits_only_writes_after_deadline(
-    driver, is_decorated, tmp_path, database
-):
-    log = f"sqlite:///{tmp_path / 'syncpoint.db'}"
-    ledger = PostgreSQL("ledger", database)
-    callee = Coordinator(log, cluster="shop", participants=[ledger], settings=SETTINGS)
-    has_written = threading.Event()
-    has_aborted = threading.Event()
-    late_write = Future()
-
-    def give():
-        with closing(driver.connect(database)) as conn:
-            ledger.blocking.enlist(conn)
-            conn.cursor().execute("UPDATE account SET balance = balance + 30")
-            has_written.set()
-            has_aborted.wait(PATIENCE)
-            try:
-                conn.cursor().execute("UPDATE account SET balance = balance + 1")
-                late_write.set_result(conn.commit())
-            except Exception as error:
-                late_write.set_exception(error)
-
-    async def app(scope, receive, send):
-        endpoint = callee.transactional(give) if is_decorated else give
-        thread = asyncio.create_task(asyncio.to_thread(endpoint))
-        await until(lambda: has_written.is_set() or thread.done())
-        send.__self__.timer.reschedule(0)
-        await thread
-
-    service = TransactionMiddleware(app, coordinator=callee, secret=SECRET)
-    async with callee, serving(service) as address:
-        shop = Shop(log, (database, database), None, address)
-        async with shop.coordinator, shop.client:
-            with pytest.raises((TransactionError, httpx.HTTPStatusError)):
-                async with shop.coordinator.transaction():
-                    (await shop.call()).raise_for_status()
-            await asyncio.to_thread(query, database, "SELECT FROM account FOR UPDATE")
-            has_aborted.set()
-            await until(late_write.done)
-            late_write.result()
-            assert await shop.settled() == (101, 101)
 
 
 async def test_simultaneous_interruptions_take_linear_work(tmp_path, monkeypatch):

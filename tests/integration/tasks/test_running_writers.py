@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import anyio
+import asyncpg
 import httpx
 import psycopg
 import pytest
@@ -63,13 +64,20 @@ async def test_return_aborts_after_any_kind_of_write(postgres_server):
         await shop.raw.enlist(own)
         await own.execute(INSERT, (text,))
 
+    async def write_on_enlisted_asyncpg(text):
+        await shop.raw.enlist(own_asyncpg)
+        await own_asyncpg.execute("INSERT INTO note (text) VALUES ($1)", text)
+
     sagas = []
     async with (
         open_shop(postgres_server, define=define) as shop,
         await psycopg.AsyncConnection.connect(shop.urls["raw"]) as own,
+        asyncpg.create_pool(shop.urls["raw"], min_size=1) as pool,
+        pool.acquire() as own_asyncpg,
     ):
         waiting = await sagas[0].start()
-        for debit in (*shop.write_async.values(), send_event, copy, write_on_enlisted):
+        others = send_event, copy, write_on_enlisted, write_on_enlisted_asyncpg
+        for debit in (*shop.write_async.values(), *others):
             half = HalfTransfer(shop, debit)
             with pytest.raises(TransactionAborted, match=RUNNING):
                 async with shop.coordinator.transaction():

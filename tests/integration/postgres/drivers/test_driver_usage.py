@@ -5,14 +5,18 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
+from contextlib import closing
 
+import asyncpg
 import psycopg
+import psycopg2
 import pytest
+from psycopg2.extras import RealDictConnection, RealDictCursor
 from sqlalchemy import text
 
-from syncpoint import TransactionAborted
+from syncpoint import TransactionAborted, TransactionError
 from tests.support.participants.postgres.bank import TAKE, Bank, is_statement_running
-from tests.support.participants.postgres.driver_fixtures import bank, client
+from tests.support.participants.postgres.driver_fixtures import assert_aborted_cleanly, bank, client
 from tests.support.participants.postgres.drivers import Client, Ignored
 from tests.support.participants.postgres.orm import sqlalchemy_url
 from tests.support.servers.pgbouncer import Pgbouncer
@@ -134,6 +138,73 @@ async def test_connection_that_was_returned_to_its_pool_aborts_with_the_fix(bank
         else:
             await client.transfer(bank, take_and_return)
     assert bank.balances() == (100, 100)
+
+
+def reset_psycopg2(connection):
+    cursor = connection.cursor()
+    connection.reset()
+    cursor.execute(TAKE)
+    connection.commit()
+
+
+def make_psycopg2_writable(connection):
+    connection.rollback()
+    connection.set_session(readonly=False)
+    connection.cursor().execute(TAKE)
+    connection.commit()
+
+
+@on("psycopg2", "psycopg2-session")
+@pytest.mark.parametrize("misuse", [reset_psycopg2, make_psycopg2_writable])
+async def test_write_after_a_reset_of_psycopg2_raises(misuse, bank, client):
+    def run(target):
+        misuse(target.connection().connection.driver_connection if client.shape else target)
+
+    with pytest.raises(TransactionError, match=r"reset\(\).* after the transaction"):
+        await client.transfer(bank, TAKE, run)
+    await assert_aborted_cleanly(bank, client)
+
+
+@on("asyncpg", "asyncpg-session")
+async def test_reset_of_asyncpg_raises(bank, client):
+    async def run(target):
+        if client.shape:
+            target = (await (await target.connection()).get_raw_connection()).driver_connection
+        with pytest.raises(TransactionError, match=r"reset\(\).* after the transaction"):
+            await target.reset()
+        await target.execute(TAKE)
+
+    with pytest.raises(asyncpg.ReadOnlySQLTransactionError):
+        await client.transfer(bank, TAKE, run)
+    await assert_aborted_cleanly(bank, client)
+
+
+@on("psycopg2")
+async def test_subclass_of_psycopg2_keeps_its_rows_and_rejects_reset(bank, database):
+    @bank.coordinator.transactional
+    def take():
+        bank.accounts.blocking.enlist(connection)
+        cursor = connection.cursor()
+        cursor.execute(f"{TAKE} RETURNING 1 AS one")
+        assert cursor.fetchall() == [{"one": 1}]
+        with pytest.raises(TransactionError, match="reset"):
+            connection.reset()
+
+    with closing(psycopg2.connect(database, connection_factory=RealDictConnection)) as connection:
+        await asyncio.to_thread(take)
+        connection.reset()
+    assert bank.balances() == (99, 100)
+
+
+@on("psycopg2")
+async def test_write_that_escapes_after_a_reset_of_psycopg2_is_reported(bank, client):
+    def run(connection):
+        connection.reset()
+        connection.cursor(cursor_factory=RealDictCursor).execute(TAKE)
+        connection.commit()
+
+    with pytest.raises(TransactionAborted, match=r"reset\(\).* may have been committed"):
+        await client.transfer(bank, run)
 
 
 @on("psycopg2-session")

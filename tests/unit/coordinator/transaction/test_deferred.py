@@ -149,7 +149,7 @@ async def test_compensation_that_returns_its_work_fails(caplog):
 
     async with shop:
         await order.start()
-        await until(lambda: "returned async_generator without running it" in caplog.text)
+        await until(lambda: "compensation of reserve raised NeverAwaited" in caplog.text)
 
 
 @virtual_clock
