@@ -7,7 +7,8 @@ versions may append fields. It never affects an outcome, so unreadable data coun
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Mapping
+import zlib
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from enum import StrEnum
 
@@ -143,6 +144,7 @@ class _StoredDescription(msgspec.Struct, array_like=True, frozen=True, gc=False)
     error: str = ""
     payload: bytes = b""
     is_partial: bool = False
+    locks: tuple[int, ...] | None = None
 
 
 class _Payload(msgspec.Struct, array_like=True, frozen=True):
@@ -158,9 +160,14 @@ _payload_decoder = msgspec.msgpack.Decoder(_Payload)
 
 
 def encode_description(
-    description: TransactionDescription, encode: PayloadTransform | None = None
+    description: TransactionDescription,
+    encode: PayloadTransform | None = None,
+    locks: Sequence[str] = (),
 ) -> bytes:
-    """Return the stored form. If the payload codec `encode` fails, the payload is left out."""
+    """Return the stored form. If the payload codec `encode` fails, the payload is left out.
+
+    `locks` names the locks that the commit depends on, so that their next holders can find it.
+    """
     abort = description.abort
     payload = b""
     is_partial = bool(description.missing)
@@ -185,6 +192,7 @@ def encode_description(
             shorten_message(abort.error) if abort else "",
             payload,
             is_partial,
+            tuple(map(checksum_lock, locks)),
         )
     )
 
@@ -229,6 +237,19 @@ def decode_description(
         is_encoded,
         missing,
     )
+
+
+def decode_locks(data: bytes) -> tuple[int, ...] | None:
+    """Return the checksums of a stored description's locks, or None if it does not list them."""
+    try:
+        return _stored_decoder.decode(data).locks
+    except (ValueError, msgspec.MsgspecError, RecursionError):
+        return None
+
+
+def checksum_lock(name: str) -> int:
+    """Return the number that stands for a lock's name in a description."""
+    return zlib.crc32(name.encode())
 
 
 def shorten_message(message: str, limit: int = MAX_MESSAGE_CHARACTERS) -> str:

@@ -54,8 +54,8 @@ MAX_SCANS = 4
 MIN_SKIPPED_MS = 10_000
 """A poll skips the longest periods between its commits, whose keys an old snapshot may keep."""
 
-_LAST_ID_MS = 2**48 - 1
-_KAFKA_IDENTITIES = ("kafka:", "kafka-outbox:")
+LAST_ID_MS = 2**48 - 1
+KAFKA_IDENTITIES = ("kafka:", "kafka-outbox:")
 _POSTGRESQL_IDENTITY = "postgresql:"
 
 
@@ -325,7 +325,7 @@ async def find_uncommitted(locator: BranchLocator, record: DecisionRecord) -> li
 def _is_kafka(locator: BranchLocator, branch: Branch) -> bool:
     resource = locator.find_resource(branch)
     identity = resource.identity if resource else locator.identities.get(branch.participant, "")
-    return identity.startswith(_KAFKA_IDENTITIES)
+    return identity.startswith(KAFKA_IDENTITIES)
 
 
 async def describe_invisible(
@@ -353,7 +353,7 @@ async def scan_unfinished(log: Log, first_ms: int, last_ms: int) -> list[Decisio
     records: list[DecisionRecord] = []
     after: TransactionId | None = id_floor(first_ms)
     while after is not None and id_time_ms(after) <= last_ms:
-        if isinstance(log, RangeScanLog) and 0 <= last_ms < _LAST_ID_MS:
+        if isinstance(log, RangeScanLog) and 0 <= last_ms < LAST_ID_MS:
             page = await log.scan_before(id_floor(last_ms + 1), after, PAGE_SIZE)
         else:
             page = await log.scan(after, PAGE_SIZE)

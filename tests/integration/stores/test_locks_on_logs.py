@@ -7,13 +7,17 @@ import fcntl
 import signal
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from syncpoint import Coordinator, LockTimeout
+from syncpoint import Coordinator, LockLost, LockTimeout
 from syncpoint._operations.admin.locks import list_held_locks
+from syncpoint.coordinator.log.base import KeyState
+from syncpoint.coordinator.model import LOCKS, Claim
 from tests.integration.stores.logs import LOGS, new_log_url
 from tests.support.coordinator.lock_holder import NAME, FencedCounter
+from tests.support.coordinator.stalled_memory import StalledMemory
 from tests.support.marks import long_except
 from tests.support.servers.signals import suspend_process
 from tests.support.waiting import PATIENCE, until
@@ -95,3 +99,50 @@ async def test_fencing_token_prevents_lost_update(
         await holder.kill()
         async with coordinator.lock(NAME, wait=PATIENCE) as lock:
             assert lock.token > token
+
+
+@pytest.mark.parametrize("kind", long_except(LOGS, "sqlite", "postgresql", "etcd"))
+async def test_next_holder_waits_for_commit_decided_just_before_takeover(
+    kind: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    url = new_log_url(kind, request)
+    accounts = StalledMemory("accounts")
+    has_written, is_taken_over = asyncio.Event(), asyncio.Event()
+
+    async def withdraw() -> None:
+        with pytest.raises(LockLost):
+            async with paused.lock(NAME, ttl=0.001), paused.transaction(timeout=PATIENCE):
+                await accounts.put("balance", 70)
+                has_written.set()
+                await is_taken_over.wait()
+
+    async def write_after_decision(claim: Claim, *arguments: Any) -> KeyState:
+        if claim == Claim(LOCKS, NAME):
+            is_taken_over.set()
+            await until(lambda: accounts.is_committing)
+        return await name_attempt(claim, *arguments)
+
+    async with (
+        Coordinator(url, cluster="trial", participants=[accounts]) as paused,
+        Coordinator(url, cluster="trial") as coordinator,
+    ):
+        withdrawal = asyncio.create_task(withdraw())
+        await has_written.wait()
+        log = coordinator.engine().log
+        name_attempt = log.name_attempt
+        monkeypatch.setattr(log, "name_attempt", write_after_decision)
+
+        async def is_refused_for_commit() -> bool:
+            with pytest.raises(LockTimeout) as refused:
+                async with coordinator.lock(NAME):
+                    pass
+            return "waits for transaction" in str(refused.value)
+
+        try:
+            await until(is_refused_for_commit)
+        finally:
+            is_taken_over.set()
+            accounts.may_commit.set()
+        async with coordinator.lock(NAME, wait=PATIENCE):
+            assert accounts.committed == {"balance": 70}
+        await withdrawal

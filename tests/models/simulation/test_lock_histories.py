@@ -114,7 +114,7 @@ class Process:
         self.member = MemberId(f"{number:016x}")
         self.identity = world.register.identity
         self.awaited_locks: dict[object, object] = {}
-        self.releasing: set[object] = set()
+        self.releasing: dict[object, bool] = {}
         self.members = self
         self.cluster = self
         self.ids = self
