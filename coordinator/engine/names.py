@@ -128,6 +128,8 @@ class TransactionNames:
         spawn: Callable[[Coroutine[object, None, None]], object],
     ) -> None:
         self.service = ""
+        self.is_service_named = False
+        """True if the application chose `service`, which is otherwise a default."""
         self.payloads = payloads
         self._log = log
         self._mask = int(member[:8], 16)

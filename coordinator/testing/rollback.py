@@ -16,6 +16,7 @@ from ..transaction.fingerprint_codec import CallFingerprint, encode_fingerprint,
 from ..transaction.handle import GlobalTransaction
 from ..transaction.hooks import JoinExit
 from ..transaction.idempotency import ensure_no_key_when_joining
+from ..transaction.key_origin import reject_if_foreign
 from ..transaction.transaction import RunningTransaction, as_running
 
 _joined: ContextVar[JoinedKeys | None] = ContextVar("syncpoint_test_joined", default=None)
@@ -45,6 +46,7 @@ class JoinedKeys:
             state = await engine.log.read_key(Claim(KEY_SPACE, key))
             if state.committed and state.holder is not None:
                 stored = engine.payloads.decode(state.attachment, f"the record of key {key!r}")
+                await reject_if_foreign(engine, key, state, split_attachment(stored).origin)
                 raise _already_decided(key, state.holder, stored)
         except BaseException:
             lock.release()
@@ -75,7 +77,7 @@ class JoinedKeys:
 
 
 def _already_decided(key: str, transaction: TransactionId, stored: bytes) -> AlreadyDecided:
-    attachment, fingerprint = split_attachment(stored)
+    attachment, fingerprint, _ = split_attachment(stored)
     return AlreadyDecided(
         key,
         transaction_id=transaction,

@@ -10,13 +10,15 @@ from ..errors import PayloadCodecError, TransactionAborted, TransactionError
 from ..locks.commit import CommitLocks, Doom
 from ..locks.lock import LockHandle
 from ..model import CarriedEntry, Phase, SagaStart, TransactionId
+from .fingerprint_codec import BLOCK_FINGERPRINT, CallFingerprint, encode_fingerprint
+from .key_origin import RELAY_KEY_PREFIX, build_origin
 
 
 class CommitContents:
     """The result, the call's fingerprint, the saga starts and the locks of one commit."""
 
     attachment = b""
-    fingerprint = b""
+    fingerprint: CallFingerprint | None = None
     """Identifies the call made under an idempotency key; see `fingerprint_codec`."""
     locks: CommitLocks | None = None
     fencing_locks: Sequence[LockHandle] = ()
@@ -39,11 +41,22 @@ class CommitContents:
 
     def encode_attachment(self, doom: Doom) -> bytes:
         """Return the bytes to record with the commit, or call `doom` if the payload codec fails."""
+        suffix = self._encode_fingerprint()
+        if self.fingerprint is BLOCK_FINGERPRINT and not self.attachment:
+            return suffix  # it has no user data, so a repeat needs no codec
         try:
-            return self._engine.payloads.encode(self.attachment + self.fingerprint)
+            return self._engine.payloads.encode(self.attachment + suffix)
         except PayloadCodecError as error:
             doom(TransactionAborted(str(error), retryable=True))
             return b""
+
+    def _encode_fingerprint(self) -> bytes:
+        driver = self._driver
+        if self.fingerprint is None or driver.description.key.startswith(RELAY_KEY_PREFIX):
+            return b""
+        local = (each for each in driver.core.branches if each.id not in driver.remote_branches)
+        origin = build_origin(self._engine, (branch.participant for branch in local))
+        return encode_fingerprint(self.fingerprint, origin)
 
     def carry(self, entry: CarriedEntry) -> None:
         """Commit if and only if this entry is written too. The transaction must have a claim."""

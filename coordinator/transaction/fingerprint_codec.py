@@ -2,11 +2,13 @@
 
 A *fingerprint* summarizes a call's function and arguments, so that a key that is reused for a
 different request can be rejected. The *attachment* is the value that the log stores with a commit,
-such as the call's result. `scope` encodes the fingerprint, and `idempotency` reads it back.
+such as the call's result. `contents` encodes the fingerprint, and `idempotency` reads it back.
 
 The fingerprint is encoded as whitespace, four characters per byte, because older releases parse the
 attachment as a JSON result and ignore trailing whitespace. The last characters encode the
 function's name, which those releases check.
+
+It also carries the key's origin; see `key_origin`. A block has only that, and no function.
 """
 
 from __future__ import annotations
@@ -15,18 +17,25 @@ import functools
 import re
 import zlib
 from hashlib import blake2b
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
 from ..passwords import is_secret, iter_items, mask_in_text
 
+RowIdentities = list[tuple[int, str]]
+"""For each ORM object, a checksum of its path, and its identity, which is empty if unsaved."""
+
 MAX_FINGERPRINT_BYTES = 0xFFFF
+MAX_UNSAVED_PATHS = 1000
+"""The rows of an argument with more unsaved objects are not compared, to bound the size."""
 KEY_PLACEHOLDER = "key"
 """Stored instead of an argument's text if the key was derived from that argument."""
 to_json = msgspec.json.Encoder(order="deterministic", decimal_format="number").encode
 _MASKED = b"\xc1"
 """Invalid MessagePack, which makes 0.3.0 skip a fingerprint that it would find to differ."""
+_BLOCK = _MASKED * 2
+"""Makes 0.9.0 skip the fingerprint of a block, which it would take for another function's."""
 _DIGEST = re.compile("…[0-9a-f]{4,12}")
 _may_have_secret = re.compile(r"[:=,\[]|[Bb]earer |Basic |syncpoint_").search
 _NAME_IN_JSON = re.compile(r'"([^"]+)"[:,](?!"…)')
@@ -39,6 +48,28 @@ _SIZE_LENGTH = 8
 """The lengths of the name checksum and of the size field that precedes it, in characters."""
 
 
+class KeyOrigin(msgspec.Struct, frozen=True, array_like=True):
+    """The service that committed a key.
+
+    Attributes:
+        service: Its name, which `is_named` if the application chose it.
+        used: Checksums of the commit's databases, or else of its brokers.
+        available: Checksums of all resources of its process.
+    """
+
+    service: str
+    is_named: bool
+    used: frozenset[int]
+    available: frozenset[int]
+
+
+class RowsDigest(msgspec.Struct, frozen=True, array_like=True):
+    """A digest of an argument's saved ORM rows, and checksums of the paths of its unsaved ones."""
+
+    digest: bytes
+    unsaved: frozenset[int]
+
+
 class CallFingerprint(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The fingerprint of a call: the function's name, and a short text for each compared argument.
 
@@ -49,6 +80,8 @@ class CallFingerprint(msgspec.Struct, frozen=True, array_like=True, omit_default
     arguments with secrets that 0.3.0 does not mask. `required` names the parameters without a
     default, and is not stored. `untimed` has the texts of `unsaved` with a placeholder for each
     column that is the time of the call, which a truncated text would hide; 0.4.0 ignores it.
+    0.9.0 ignores `rows` and `origin`, which exist only in the stored form. `rows` is made from
+    `found_rows`, which has the path's checksum and the identity of each ORM object by argument.
     """
 
     function: str
@@ -58,6 +91,9 @@ class CallFingerprint(msgspec.Struct, frozen=True, array_like=True, omit_default
     masked: dict[str, str] = {}
     required: frozenset[str] = frozenset()
     untimed: dict[str, str] = {}
+    rows: dict[str, RowsDigest] = {}
+    origin: KeyOrigin | None = None
+    found_rows: dict[str, RowIdentities] = {}
 
     def __str__(self) -> str:
         visible = (
@@ -68,6 +104,33 @@ class CallFingerprint(msgspec.Struct, frozen=True, array_like=True, omit_default
         formatted = (f"{name}={text}" for name, text in visible)
         name = self.function.removesuffix("()").rpartition("<locals>.")[2]
         return f"{name}({', '.join(formatted)})"
+
+
+BLOCK_FINGERPRINT = CallFingerprint("")
+
+
+class SplitAttachment(NamedTuple):
+    """The parts of a key's stored attachment. Blocks and older releases leave some out."""
+
+    result: bytes
+    fingerprint: CallFingerprint | None = None
+    origin: KeyOrigin | None = None
+
+
+def digest_rows(rows: RowIdentities, ignored: frozenset[int]) -> bytes:
+    """Return a digest of the rows whose paths are not `ignored`."""
+    compared = sorted(row for row in rows if row[0] not in ignored)
+    return blake2b(to_json(compared), digest_size=8).digest()
+
+
+def _summarize_rows(found_rows: dict[str, RowIdentities]) -> dict[str, RowsDigest]:
+    """Return the stored form of each argument that has saved rows."""
+    summaries = {}
+    for name, rows in found_rows.items():
+        unsaved = frozenset(path for path, identity in rows if not identity)
+        if len(unsaved) <= MAX_UNSAVED_PATHS and any(identity for _, identity in rows):
+            summaries[name] = RowsDigest(digest_rows(rows, unsaved), unsaved)
+    return summaries
 
 
 def from_json(text: str) -> Any:
@@ -114,7 +177,7 @@ def name_checksum(function: str) -> bytes:
     return bits.replace("0", " ").replace("1", "\t").encode()
 
 
-def encode_fingerprint(fingerprint: CallFingerprint) -> bytes:
+def encode_fingerprint(fingerprint: CallFingerprint, origin: KeyOrigin | None = None) -> bytes:
     """Return the suffix to append to an attachment, or nothing if it would be too long."""
     comparable = {name: text for name, text in fingerprint.arguments.items() if text}
     masked = {n: text for n, text in _mask_texts(comparable).items() if text != comparable[n]}
@@ -122,11 +185,18 @@ def encode_fingerprint(fingerprint: CallFingerprint) -> bytes:
     unsaved = _mask_texts(fingerprint.unsaved)
     untimed = _mask_texts(fingerprint.untimed)
     stored = CallFingerprint(
-        fingerprint.function, arguments, fingerprint.nulls, unsaved, masked, untimed=untimed
+        fingerprint.function,
+        arguments,
+        fingerprint.nulls,
+        unsaved,
+        masked,
+        untimed=untimed,
+        rows=_summarize_rows(fingerprint.found_rows),
+        origin=origin,
     )
     # 0.3.0 takes a missing argument for a new parameter, or for the default if there is one.
     prefix = b"" if masked.keys() <= fingerprint.required else _MASKED
-    data = prefix + msgspec.msgpack.encode(stored)
+    data = (prefix if fingerprint.function else _BLOCK) + msgspec.msgpack.encode(stored)
     if len(data) > MAX_FINGERPRINT_BYTES:
         return b""
     return (
@@ -136,20 +206,21 @@ def encode_fingerprint(fingerprint: CallFingerprint) -> bytes:
     )
 
 
-def split_attachment(data: bytes) -> tuple[bytes, CallFingerprint | None]:
-    """Return the attachment and its fingerprint, which is None if an older release wrote it."""
+def split_attachment(data: bytes) -> SplitAttachment:
+    """Separate a stored attachment from the suffix that `encode_fingerprint` returned."""
     end = len(data) - _CHECKSUM_LENGTH - _SIZE_LENGTH
     size = _decode_whitespace(data[end : end + _SIZE_LENGTH]) if end > 0 else None
     if size is None:
-        return data, None
+        return SplitAttachment(data)
     start = end - 4 * int.from_bytes(size, "big")
-    payload = ((start >= 0 and _decode_whitespace(data[start:end])) or b"").removeprefix(_MASKED)
+    payload = ((start >= 0 and _decode_whitespace(data[start:end])) or b"").lstrip(_MASKED)
     try:
         stored = msgspec.msgpack.decode(payload, type=CallFingerprint)
     except msgspec.MsgspecError:
-        return data, None
+        return SplitAttachment(data)
     arguments = stored.arguments | stored.masked
-    return data[:start], msgspec.structs.replace(stored, arguments=arguments, masked={})
+    fingerprint = msgspec.structs.replace(stored, arguments=arguments, masked={})
+    return SplitAttachment(data[:start], fingerprint if stored.function else None, stored.origin)
 
 
 def _encode_whitespace(data: bytes) -> bytes:

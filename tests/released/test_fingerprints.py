@@ -132,15 +132,14 @@ def test_previous_release_compares_arguments_beside_required_secrets(v0_9_0, pre
 
 
 ORIGIN_PROGRAM = """
-import logging, sys
+import sys
 try:
-    from syncpoint import Coordinator
+    from syncpoint import AlreadyDecided, ConfigurationError, Coordinator
     from syncpoint.participants.memory import Memory
 except ModuleNotFoundError:  # 0.1.0
-    from coordinator import Coordinator
+    from coordinator import AlreadyDecided, ConfigurationError, Coordinator
     from coordinator.testing import Memory
 
-logging.basicConfig(stream=sys.stdout, format="%(what)s")
 service, *keys = sys.argv[1:]
 store = Memory(service)
 coordinator = Coordinator("sqlite:///log.db", cluster="shop", participants=[store])
@@ -150,9 +149,19 @@ def handle(key: str) -> str:
     store.blocking.put(key, True)
     return service
 
+def run_block(key):
+    with coordinator.blocking.transaction(key=key):
+        store.blocking.put(key, True)
+    return "done"
+
 with coordinator.blocking:
     for key in keys:
-        print(handle(key))
+        try:
+            print(run_block(key) if key.endswith("block") else handle(key))
+        except AlreadyDecided:
+            print("repeat")
+        except ConfigurationError:
+            print("conflict")
 """
 
 
@@ -161,28 +170,75 @@ with coordinator.blocking:
     long_except([release.name for release in COMMITS], "0.9.0"),
     indirect=True,
 )
-def test_keys_of_two_services_are_shared(release, present, tmp_path):
+def test_key_of_release_is_repeat_only_for_its_service(release, present, tmp_path):
     def call(version, *arguments):
         return run(version, "-c", ORIGIN_PROGRAM, *arguments, cwd=tmp_path).split()
 
-    assert call(release, "billing", "old") == ["billing"]
-    assert call(present, "shipping", "old", "new") == [
-        "key-of-other-service",
-        "billing",
-        "shipping",
-    ]
+    assert call(release, "billing", "old", "old-block") == ["billing", "done"]
+    assert call(present, "billing", "old", "old-block") == ["billing", "repeat"]
+    assert call(present, "shipping", "old", "old-block") == ["conflict"] * 2
 
 
-def test_key_is_stored_as_0_9_0_stores_it(v0_9_0, present, tmp_path):
-    program = f"""{ORIGIN_PROGRAM}
-    from syncpoint.coordinator.log.base import KEY_SPACE
-    from syncpoint.coordinator.model import Claim
+def test_0_9_0_ignores_origin_of_key(v0_9_0, present, tmp_path):
+    def call(version, *arguments):
+        return run(version, "-c", ORIGIN_PROGRAM, *arguments, cwd=tmp_path).split()
 
-    async def read_key():
-        return await coordinator.engine().log.read_key(Claim(KEY_SPACE, key))
+    assert call(present, "billing", "new", "new-block") == ["billing", "done"]
+    for version in v0_9_0, present:
+        assert call(version, "billing", "new", "new-block") == ["billing", "repeat"]
 
-    print(coordinator.blocking.run(read_key()).attachment)
+
+DJANGO_PROGRAM = """
+import sys
+import django
+from django.conf import settings
+
+# Without a database, any query fails.
+settings.configure(INSTALLED_APPS=["django.contrib.auth", "django.contrib.contenttypes"])
+django.setup()
+
+from django.contrib.auth.models import AnonymousUser, Group, User
+from django.utils.functional import SimpleLazyObject
+from syncpoint import Coordinator, IdempotencyKeyConflict
+
+coordinator = Coordinator("sqlite:///log.db", cluster="shop")
+
+@coordinator.transactional(idempotency_key=lambda key, *_: key, record_result=True)
+def pay(key: str, user: object) -> str:
+    return "paid"
+
+def load(model, pk):
+    return model.from_db("default", ["id"], [pk])
+
+def delete(row):
+    row.pk = None  # as `delete()` leaves it
+    return row
+
+def authenticate(pk):
+    return SimpleLazyObject(lambda: User.from_db("default", ["id", "username"], [pk, "same"]))
+
+with coordinator.blocking:
+    for call in sys.argv[1:]:
+        key, argument = call.split(maxsplit=1)
+        try:
+            print(pay(key, eval(argument)))
+        except IdempotencyKeyConflict:
+            print("conflict")
 """
-    old = run(v0_9_0, "-c", program, "billing", "old", cwd=tmp_path)
-    assert '"billing"' in old
-    assert run(present, "-c", program, "billing", "new", cwd=tmp_path) == old
+
+
+def test_django_rows_are_compared_if_both_releases_do(v0_9_0, present, tmp_path):
+    def call(version, *calls):
+        return set(run(version, "-c", DJANGO_PROGRAM, *calls, cwd=tmp_path).split())
+
+    def list_calls(key):
+        return f"{key} load(User, 1)", f"{key}-lazy authenticate(1)", f"{key}-in [load(User, 1)]"
+
+    assert call(v0_9_0, *list_calls("old")) == {"paid"}
+    repeats = "new load(User, '1')", "new authenticate(1)", "new delete(load(User, 1))"
+    unsaved = "unsaved User()", "unsaved load(User, 3)"
+    assert call(present, *list_calls("old"), *list_calls("new"), *repeats, *unsaved) == {"paid"}
+    assert call(v0_9_0, *list_calls("new")) == {"paid"}
+    others = "new load(User, 2)", "new load(Group, 1)", "new AnonymousUser()", "new None"
+    nested = "new-lazy authenticate(2)", "new-in [load(User, 2)]"
+    assert call(present, *others, *nested) == {"conflict"}

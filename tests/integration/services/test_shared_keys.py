@@ -1,4 +1,4 @@
-"""The warning about another service's idempotency key, on real databases and over HTTP."""
+"""The conflict with another service's idempotency key, on real databases and over HTTP."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import secrets
 
 import pytest
 
-from syncpoint import AlreadyDecided, Coordinator
+from syncpoint import AlreadyDecided, Coordinator, IdempotencyKeyConflict
 from syncpoint.postgres import PostgreSQL
 from tests.support.participants.http.services import SETTINGS
 from tests.support.servers.postgres import new_log
@@ -21,25 +21,20 @@ async def run_block(coordinator, work):
         await work()
 
 
-def count_warnings(caplog):
-    return [getattr(record, "what", "") for record in caplog.records].count("key-of-other-service")
-
-
 @pytest.mark.parametrize("handle", [call_function, run_block])
-async def test_key_committed_through_called_service_does_not_warn(shop, caplog, handle):
+async def test_key_committed_through_called_service_is_repeat(shop, handle):
     await handle(shop.coordinator, shop.call)
     log = shop.coordinator.log_url
     async with Coordinator(log, cluster="shop", service="worker", settings=SETTINGS) as worker:
         with pytest.raises(AlreadyDecided):
             await handle(worker, shop.call)
     assert shop.balances() == (100, 130)
-    assert count_warnings(caplog) == 0
 
 
 @pytest.mark.parametrize("handle", [call_function, run_block])
 @pytest.mark.parametrize("has_log", [False, True])
-async def test_key_committed_in_other_database_of_same_name_warns(
-    postgres_server, database, second_database, caplog, handle, has_log
+async def test_key_committed_in_other_database_of_same_name_is_conflict(
+    postgres_server, database, second_database, handle, has_log
 ):
     log = f"{database}?schema=log_{secrets.token_hex(6)}" if has_log else new_log(postgres_server)
 
@@ -53,7 +48,6 @@ async def test_key_committed_in_other_database_of_same_name_warns(
             await handle(coordinator, work)
 
     await run_service(database)
-    for url, warnings in (database, 0), (second_database, 1):
-        with pytest.raises(AlreadyDecided):
+    for url, error in (database, AlreadyDecided), (second_database, IdempotencyKeyConflict):
+        with pytest.raises(error):
             await run_service(url)
-        assert count_warnings(caplog) == warnings

@@ -25,7 +25,7 @@ from aiokafka.structs import ConsumerRecord
 from fastapi import Depends, FastAPI, Header, Query, Request
 from google.protobuf.wrappers_pb2 import StringValue
 from pydantic import BaseModel, Field, SecretStr
-from sqlalchemy import ForeignKey, orm
+from sqlalchemy import ForeignKey, create_engine, event, orm
 from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, mapped_column
 from structlog.stdlib import get_logger
 
@@ -109,7 +109,28 @@ class Visit(Base):
     jwt: Mapped[str] = mapped_column(default="")
 
 
-def saved(row: User) -> User:
+class Tag(Base, unsafe_hash=True):
+    __tablename__ = "tag"
+    id: Mapped[int] = mapped_column(primary_key=True)
+
+
+class Envelope(BaseModel, arbitrary_types_allowed=True):
+    content: Any
+
+
+@dataclass
+class Purchase:
+    buyer: User
+    invoice: Invoice | None = None
+
+
+def note_of(user: User) -> Note:
+    note = Note(1)
+    note.user = user
+    return note
+
+
+def saved(row: Any) -> Any:
     orm.make_transient_to_detached(row)
     return row
 
@@ -195,7 +216,11 @@ EQUAL_ARGUMENTS = {
     "clients": (Client(), Client()),
     "clients inside": ([1, Client()], [1, Client()]),
     "callables": (lambda: 1, lambda: 2),
-    "saved rows": (saved(User(id=1)), saved(User(id=2))),
+    "saved rows": (saved(User(id=1)), saved(User(id=1))),
+    "sets of saved rows": (
+        {saved(Tag(id=1)), saved(Tag(id=2))},
+        {saved(Tag(id=2)), saved(Tag(id=1))},
+    ),
     "a saved and an unsaved row": (saved(User(id=1)), User(id=2)),
     "unsaved rows": (User(id=1, notes=[Note(1)]), User(id=1, notes=[Note(1)])),
     "SQLModel rows": (Invoice(amount=5), Invoice(amount=5, currency="EUR")),
@@ -228,6 +253,25 @@ DIFFERENT_ARGUMENTS = {
         Order(account="ann", amount=Decimal(5), currency=Currency.USD),
     ),
     "dataclasses": (Transfer(5), Transfer(5, notes=["x"])),
+    "saved rows": (saved(User(id=1)), saved(User(id=2))),
+    "saved rows of two models": (saved(User(id=1)), saved(Tag(id=1))),
+    "saved SQLModel rows": (saved(Invoice(amount=5)), saved(Invoice(amount=5))),
+    "saved rows in a list": ([[saved(User(id=1))]], [[saved(User(id=2))]]),
+    "saved rows in a set": ({saved(Tag(id=1))}, {saved(Tag(id=2))}),
+    "saved rows as keys": ({saved(Tag(id=1)): 5}, {saved(Tag(id=2)): 5}),
+    "swapped rows": (
+        {"from": saved(User(id=1)), "to": saved(User(id=2))},
+        {"from": saved(User(id=2)), "to": saved(User(id=1))},
+    ),
+    "saved rows in a model": (
+        Envelope(content=saved(User(id=1))),
+        Envelope(content=saved(User(id=2))),
+    ),
+    "saved rows beside unsaved ones": (
+        Purchase(saved(User(id=1)), Invoice(amount=5)),
+        Purchase(saved(User(id=2)), Invoice(amount=5)),
+    ),
+    "saved rows of unsaved ones": (note_of(saved(User(id=1))), note_of(saved(User(id=2)))),
     "unsaved rows": ({"users": [User(id=1)]}, {"users": [User(id=2)]}),
     "related rows": (User(id=1, notes=[Note(1)]), User(id=1, notes=[Note(2)])),
     "SQLModel rows": (Invoice(amount=5), Invoice(amount=500)),
@@ -274,6 +318,71 @@ async def test_unsaved_row_that_the_function_changes_is_duplicate(shop: Coordina
         assert await works("a", value) == 6
     with pytest.raises(IdempotencyKeyConflict, match=r'"amount":5.*"amount":6'):
         await works("a", Invoice(amount=6))
+
+
+async def test_object_that_the_function_saves_is_duplicate(shop: Coordinator) -> None:
+    async def work(key: str, purchase: Purchase) -> int:
+        saved(purchase.invoice)
+        return purchase.buyer.id
+
+    works, purchase = keyed(shop, work), Purchase(saved(User(id=1)), Invoice(amount=5))
+    assert await works("a", purchase) == await works("a", purchase) == 1
+    with pytest.raises(IdempotencyKeyConflict, match="here purchase differs"):
+        await works("a", Purchase(saved(User(id=2)), purchase.invoice))
+
+
+async def test_expired_and_detached_rows_are_compared_without_query(shop: Coordinator) -> None:
+    async def work(key: str, user: User) -> int:
+        return 7
+
+    works, statements = keyed(shop, work), []
+    engine = create_engine("sqlite://")
+    Base.metadata.create_all(engine)
+    with orm.Session(engine) as session:
+        ann, bob = User(id=1), User(id=2)
+        session.add_all([ann, bob])
+        session.commit()
+        event.listen(engine, "before_cursor_execute", lambda *details: statements.append(details))
+        assert await works("a", ann) == 7
+    assert await works("a", ann) == 7
+    with pytest.raises(IdempotencyKeyConflict, match="here user differs"):
+        await works("a", bob)
+    assert not statements
+    engine.dispose()
+
+
+async def test_row_of_dependency_is_compared_unless_excluded(shop: Coordinator) -> None:
+    def current_user(user: int = 0) -> User | None:
+        return saved(User(id=user)) if user else None
+
+    def recent_tags() -> list[Tag]:
+        return [saved(Tag(id=uuid4().int))]
+
+    user = Depends(current_user)
+    tags = Depends(recent_tags)
+
+    async def pay(key: str, user: Any = user, tags: Any = tags):
+        return user.id
+
+    app = FastAPI()
+    app.post("/compared")(keyed(shop, pay))
+    app.post("/excluded")(keyed(shop, pay, not_compared=["user"]))
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://a") as client:
+        for path in "/compared?key=a&user=1", "/excluded?key=b&user=1", "/excluded?key=b&user=2":
+            assert [(await client.post(path)).json() for _ in range(2)] == [1, 1]
+        for path in "/compared?key=a&user=2", "/compared?key=a":
+            with pytest.raises(IdempotencyKeyConflict, match="here user differs"):
+                await client.post(path)
+
+
+async def test_row_is_compared_as_self(shop: Coordinator) -> None:
+    async def close(self: User, key: str) -> int:
+        return self.id
+
+    closes = keyed(shop, close, idempotency_key=lambda self, key: key)
+    assert await closes(saved(User(id=1)), "a") == await closes(saved(User(id=1)), "a") == 1
+    with pytest.raises(IdempotencyKeyConflict, match="here self differs"):
+        await closes(saved(User(id=2)), "a")
 
 
 @pytest.mark.parametrize("rows", [1, 5])  # the text of five is stored as a digest
@@ -435,10 +544,11 @@ async def test_framework_injected_arguments_are_ignored(shop: Coordinator) -> No
 def test_fingerprint_is_stored_after_any_attachment() -> None:
     requested = CallFingerprint("pay()", {"who": '"ann"', "amount": "5"})
     for attachment in b"", b'"paid"', b'"paid"' + b" \t" * 16, b"\x00 \n", b" " * 100:
-        assert split_attachment(attachment) == (attachment, None), "as programs of before wrote it"
+        assert split_attachment(attachment) == (attachment, None, None), "as 0.1.0 wrote it"
         assert split_attachment(attachment + encode_fingerprint(requested)) == (
             attachment,
             requested,
+            None,
         )
     assert msgspec.json.decode(b"7" + encode_fingerprint(requested)) == 7, (
         "as programs of before read it"

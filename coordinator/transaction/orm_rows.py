@@ -1,0 +1,94 @@
+"""Find the ORM rows among a call's arguments, and identify each by its table and primary key.
+
+Neither ORM is imported, and no attribute that may load a column is read.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, NamedTuple
+
+MAX_DEPTH = 20
+_PLAIN_TYPES = frozenset({str, bytes, int, float, bool, type(None)})
+
+
+class FoundRow(NamedTuple):
+    """An ORM object in an argument. Its `identity` is None if the database has no row for it."""
+
+    path: str
+    identity: tuple[str, tuple[object, ...]] | None
+
+
+class RowFinder:
+    """Searches one argument. `read_fields` returns the fields of a record, or nothing.
+
+    In a dependency that a framework injects, only fields and tuples are searched, and a dict that
+    is the argument itself. Its other collections hold state, such as a cache or a query's result.
+    """
+
+    def __init__(
+        self, read_fields: Callable[[Any], Iterable[tuple[str, object]]], *, is_injected: bool
+    ) -> None:
+        self._read_fields = read_fields
+        self._is_injected = is_injected
+        self._ancestors: set[int] = set()
+
+    def find(self, value: object, path: str = "") -> Iterator[FoundRow]:
+        """Yield the ORM objects in a value, each with a path that is the same in every process."""
+        if type(value) in _PLAIN_TYPES:
+            return
+        if (row := identify_row(value, path)) is not None:
+            yield row
+        elif id(value) not in self._ancestors and len(self._ancestors) < MAX_DEPTH:
+            self._ancestors.add(id(value))
+            for step, part in self._list_parts(value, is_argument=not path):
+                yield from self.find(part, f"{path}.{step}")
+            self._ancestors.remove(id(value))
+
+    def _list_parts(self, value: object, *, is_argument: bool) -> Iterable[tuple[object, object]]:
+        if isinstance(value, dict) and (is_argument or not self._is_injected):
+            keys = [("key", key) for key in value]
+            return keys + [(_name_entry(key), item) for key, item in value.items()]
+        if isinstance(value, tuple) or (isinstance(value, list) and not self._is_injected):
+            return enumerate(value)
+        if isinstance(value, set | frozenset) and not self._is_injected:
+            return (("member", member) for member in value)
+        return self._read_fields(value)
+
+
+def _name_entry(key: object) -> str:
+    return ascii(key) if type(key) in _PLAIN_TYPES else "value"
+
+
+def identify_row(value: Any, path: str = "") -> FoundRow | None:
+    """Identify an object of Django or SQLAlchemy. Return None for any other value."""
+    cls = value.__class__  # unlike `type`, this sees through proxies such as `request.user`
+    models = sys.modules.get("django.db.models")
+    if models is not None and issubclass(cls, models.Model):
+        if value._state.adding or value.pk is None:  # `delete()` clears the primary key
+            return FoundRow(path, None)
+        meta = cls._meta.concrete_model._meta
+        key = value.pk if isinstance(value.pk, tuple) else (meta.pk.to_python(value.pk),)
+        return FoundRow(path, (meta.db_table, key))
+    if (cls.__module__, cls.__name__) == ("django.contrib.auth.models", "AnonymousUser"):
+        return FoundRow(path, (cls.__name__, ()))
+    if hasattr(cls, "_sa_class_manager"):
+        state = getattr(value, "_sa_instance_state", None)
+        if state is None or state.key is None:
+            return FoundRow(path, None)
+        base, key = state.key[:2]
+        table = sys.modules["sqlalchemy"].inspect(base).local_table
+        return FoundRow(path, (getattr(table, "fullname", base.__name__), key))
+    return None
+
+
+def find_related_rows(unsaved_states: Iterable[Any]) -> Iterator[FoundRow]:
+    """Yield the saved rows that unsaved SQLAlchemy objects refer to, as in `Order(user=user)`."""
+    for state in unsaved_states:
+        for relationship in state.mapper.relationships:
+            related = state.dict.get(relationship.key)
+            for each in related if isinstance(related, list | set) else [related]:
+                row = identify_row(each, relationship.key)
+                if row is not None and row.identity is not None:
+                    yield row
