@@ -13,6 +13,8 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -90,6 +92,16 @@ class SavepointLedger:
                 block, unwanted_by = self._find_block(_innermost.get())
                 self._keep(len(self._open), _Work(description, database, block, unwanted_by))
 
+    def is_unwanted(self, block: Savepoint | None) -> bool:
+        """Return True if a result of `get_block` has been rolled back since."""
+        with self._lock:
+            return bool(self._find_block(block)[1])
+
+    def list_distinct(self, blocks: Iterable[Savepoint | None]) -> list[Savepoint | None]:
+        """Return one of each group of results of `get_block` whose work now has the same fate."""
+        with self._lock:
+            return list({self._find_block(block): block for block in blocks}.values())
+
     def find_problem(self) -> str | None:
         """Return why the transaction must not commit as it is now, or None."""
         with self._lock:
@@ -100,14 +112,15 @@ class SavepointLedger:
         if work.is_undone:
             return (
                 f"a savepoint on {work.database} was rolled back, which also undid "
-                f"{work.description} by a task or thread outside its block: run the block before "
-                "or after the other tasks, or start them inside it with its context"
+                f"{work.description} from outside its block: run the block before or after other "
+                "tasks and threads, or start them inside it, and flush other sessions before it"
             )
         if work.database == work.unwanted_by:
             return (
                 f"a savepoint on {work.database} was rolled back, but did not cover "
-                f"{work.description} in its block: move that out of the block, wait for the "
-                "block's tasks inside it, or begin a begin_nested() block with session.connection()"
+                f"{work.description} in its block: move that out of the block, or finish the "
+                "block's tasks and flushes inside it. In begin_nested(), call session.connection() "
+                "first"
             )
         alternative = f"give it a savepoint on {work.database} too, " if work.database else ""
         return (
@@ -240,6 +253,21 @@ class _Work(NamedTuple):
     @property
     def is_mismatched(self) -> bool:
         return self.is_undone != bool(self.unwanted_by)
+
+
+def get_block() -> Savepoint | None:
+    """Return the caller's place among the blocks, for work that is sent later."""
+    return _innermost.get()
+
+
+@contextmanager
+def resume_block(block: Savepoint | None) -> Iterator[None]:
+    """Attribute the caller's work to an earlier result of `get_block`."""
+    token = _innermost.set(block)
+    try:
+        yield
+    finally:
+        _innermost.reset(token)
 
 
 def _identify_runner() -> int:

@@ -15,6 +15,7 @@ import sys
 from collections.abc import Callable, Iterator, MutableSequence
 from contextlib import contextmanager
 from functools import cache, partial
+from itertools import islice
 from typing import Any, cast
 from weakref import ref
 
@@ -54,6 +55,7 @@ def verify() -> None:
         ),
         "Session._flushing": class_uses(Session, "_flushing"),
         "Session._new": class_uses(Session, "_new"),
+        "Session._deleted": class_uses(Session, "_deleted"),
     }
     for name in ("_restore_snapshot", "_connection_for_bind", "_transaction_is_active"):
         present[f"SessionTransaction.{name}"] = hasattr(SessionTransaction, name)
@@ -227,20 +229,34 @@ def set_default_options(root: SessionTransaction, get: Callable[[Any], dict[str,
     vars(root)["_connection_for_bind"] = acquire_with_defaults
 
 
-def call_before_delete(session: Session, hook: Callable[[Any], object]) -> None:
-    """Pass a session to a hook before it marks objects as deleted, which fires no event."""
+def call_around_delete(
+    session: Session, before: Callable[[Any], object], after: Callable[[Any], object]
+) -> None:
+    """Follow `delete()`, which fires no event.
+
+    `before` receives the session, and `after` the state of each object that was marked as deleted.
+    """
     reference = ref(session)
     for name in ("delete", "delete_all"):
         if hasattr(session, name):
-            vars(session).setdefault(name, partial(_delete, reference, hook, name))
+            vars(session).setdefault(name, partial(_delete, reference, before, after, name))
 
 
 def _delete(
-    reference: ref[Session], hook: Callable[[Any], object], name: str, /, *args: Any, **options: Any
-) -> Any:
+    reference: Callable[[], Any],
+    before: Callable[[Any], object],
+    after: Callable[[Any], object],
+    name: str,
+    /,
+    *args: Any,
+    **options: Any,
+) -> None:
     session = reference()
-    hook(session)
-    return getattr(type(session), name)(session, *args, **options)
+    before(session)
+    count = len(session._deleted)
+    getattr(type(session), name)(session, *args, **options)
+    for state in islice(reversed(session._deleted), max(len(session._deleted) - count, 0)):
+        after(state)
 
 
 def replace_get(session: Session, get: Callable[..., Any]) -> None:

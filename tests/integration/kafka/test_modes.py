@@ -46,6 +46,15 @@ async def test_last_resource_decides_for_databases(store: SendingService) -> Non
     assert status == "committed" and store.nothing_is_prepared()
 
 
+async def test_record_of_a_rolled_back_savepoint_aborts(store: SendingService) -> None:
+    with pytest.raises(TransactionAborted, match="cannot undo a send to events"):
+        async with store.coordinator.transaction(timeout=PATIENCE):
+            connection = await store.databases[0].connection()
+            async with connection.transaction(force_rollback=True):
+                await store.events.send(store.topic, b"one")
+    assert await store.sold() == [set()] * 3
+
+
 async def test_last_resource_as_only_participant(broker: Brokers, topic: str) -> None:
     store = SendingService(broker.bootstrap_servers, topic, mode="last_resource")
     async with store.coordinator, store.coordinator.transaction(timeout=PATIENCE):

@@ -219,7 +219,7 @@ async def test_write_of_a_task_that_outlives_its_rolled_back_block_aborts(app):
             inside = copy_context()
         app.execute_elsewhere(inside, INSERT, 2)
 
-    with pytest.raises(TransactionAborted, match="wait for the block's tasks"):
+    with pytest.raises(TransactionAborted, match="finish the block's tasks"):
         await app.run(work)
     assert app.stored == [1]
 
@@ -236,3 +236,64 @@ async def test_savepoint_that_a_task_sends_belongs_to_the_sessions_block(app):
 
     await app.run(work)
     assert app.stored == [1, 3]
+
+
+def undone_on_other(app):
+    other = app.other if app.is_async else app.other.blocking
+    return undone(wait(other.connection()).transaction())
+
+
+def change_twice(app, session, note):
+    with undone_on_other(app):
+        note.body += "a"
+    note.body += "b"
+
+
+def add_unflushed(app, session, note):
+    with undone_on_other(app):
+        session.add(Note(id=2))
+    session.add(Note(id=3))
+
+
+def delete_unflushed(app, session, note):
+    with undone_on_other(app):
+        session.delete(note)
+
+
+def lose_earlier_change(app, session, note):
+    note.body = "earlier"
+    with undone(session.connection().begin_nested()):
+        count(session)
+
+
+@on("asyncpg", "pymysql")
+@pytest.mark.parametrize(
+    "change", [change_twice, add_unflushed, delete_unflushed, lose_earlier_change]
+)
+async def test_unflushed_change_aborts_unless_it_shares_the_fate_of_its_block(app, change):
+    def work():
+        with app.sessions.begin() as session:
+            change(app, session, session.get(Note, 1))
+
+    with pytest.raises(TransactionAborted, match="a write to notes"):
+        await app.run(work)
+    assert [tuple(row) for row in app.query("SELECT body FROM note")] == [("",)]
+
+
+@on("asyncpg", "pymysql")
+async def test_block_may_flush_earlier_changes_and_discard_its_own(app):
+    def work():
+        with app.sessions.begin() as session:
+            note = session.get(Note, 1)
+            for key in (2, 3):
+                session.add(Note(id=key))
+                with undone_on_other(app):
+                    count(session)
+            with undone(session.begin_nested()):
+                note.body = "discarded"
+                with undone_on_other(app):
+                    session.add(Note(id=4))
+            note.body = "stored"
+
+    await app.run(work)
+    assert app.stored == [1, 2, 3]

@@ -22,9 +22,10 @@ from tests.support.servers.postgres import query
 ENTRY = "INSERT INTO entry (note) VALUES ('{}')"
 NOTE = "INSERT INTO note VALUES ({}, '')"
 WAYS = [(driver, way) for driver in DRIVERS for way in ("enlisted", "session")]
+WAYS += [(driver, "raw") for driver in ("asyncpg", "psycopg2", "pymysql")]
 WAYS += [("psycopg", "connection"), ("aiomysql", "connection")]
 SAMPLE = [(driver, "enlisted") for driver in ("psycopg", "psycopg2", "asyncpg", "pymysql")]
-SAMPLE += [("asyncpg", "session"), ("aiomysql", "connection")]
+SAMPLE += [("asyncpg", "session"), ("asyncpg", "raw"), ("aiomysql", "connection")]
 
 pytestmark = pytest.mark.parametrize("route", long_except(WAYS, *SAMPLE), ids="-".join)
 
@@ -56,8 +57,11 @@ async def run(make, server, route):
         if way == "enlisted":
             wait(notes.enlist(own))
             return own
-        target = wait(getattr(notes, way)())
-        return getattr(target, "sync_session", target)
+        if way == "connection":
+            return wait(notes.connection())
+        session = wait(notes.session())
+        session = getattr(session, "sync_session", session)
+        return session.connection().connection.driver_connection if way == "raw" else session
 
     async def run(work):
         await app.run(lambda: work(open_notes(), wait(other.connection())))

@@ -272,6 +272,19 @@ async def test_record_of_another_task_aborts_if_it_is_discarded(app):
     assert app.records == [1, 2]
 
 
+@on("asyncpg", among=POSTGRES)
+async def test_block_whose_task_sent_the_savepoint_aborts_for_another_tasks_record(app):
+    def work(session):
+        count(session)
+        outside = copy_context()
+        with undone(session.begin_nested()):
+            app.send_elsewhere(1, copy_context())
+            app.send_elsewhere(2, outside)
+
+    with pytest.raises(TransactionAborted, match="also undid a write to notes"):
+        await app.run_in_session(work)
+
+
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg_async"])
 async def test_psycopg_savepoint_aborts_for_another_tasks_record(app):
     def work():

@@ -15,8 +15,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from syncpoint import Sagas
-from syncpoint.adapter import require_transaction
+from syncpoint import Sagas, current
 from syncpoint.postgres import PostgreSQL
 from tests.support.held_resources import until_nothing_held
 from tests.support.marks import long, long_except
@@ -64,8 +63,7 @@ async def test_savepoints_on_enlisted_connection_keep_the_position(orders, servi
         await service.handle(record)
         await own.execute("SAVEPOINT in_callback")
         await service.handle(record)
-        transaction = require_transaction("handle()")
-        transaction.before_commit(lambda: own.execute("ROLLBACK TO in_callback"))
+        current().before_commit(lambda: own.execute("ROLLBACK TO in_callback"))
 
     await orders.produce(range(3))
     async with await psycopg.AsyncConnection.connect(orders.url) as own, service.running(handle):
