@@ -31,8 +31,8 @@ pytestmark = virtual_clock
 async def start():
     """Open a service from text such as "billing db=a", where `a` is the participant's store.
 
-    Store `k` is a broker. The work does not use a participant whose name is `idle`. A name that ends in
-    ".py" is a default, which the application has not set.
+    Store `k` is a broker. The work does not use a participant whose name is `idle`. A name that
+    ends in ".py" is a default, which the application has not set.
     """
     log = f"memory:{uuid4()}"
     stores = {name: MemoryStore() for name in "abck"}
