@@ -106,7 +106,7 @@ async def rolled_back(
     function differs from one that runs alone:
 
     - Errors that occur only at commit are missed: deferred constraints and triggers, `LISTEN`,
-      temporary tables and serialization failures.
+      temporary tables, serialization failures, and work that a savepoint could not undo.
     - An exception that leaves it aborts the whole transaction, even if the test catches it. No
       further participant can join.
     - Its `timeout` and `attempts` are ignored, and it cannot join if it has `lock=`.

@@ -67,6 +67,7 @@ MAIN = (
     "integration/orm/test_auto_rollback.py",
     "integration/orm/test_auto_sessions.py",
     "integration/orm/test_held_connection.py",
+    "integration/orm/test_savepoint_databases.py",
     "integration/postgres/barriers/test_barriers.py",
     "integration/postgres/locks/test_fences.py",
     "integration/postgres/log/test_colocated_commit.py",

@@ -15,7 +15,8 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from syncpoint import Sagas, current
+from syncpoint import Sagas
+from syncpoint.coordinator.transaction.context import current
 from syncpoint.postgres import PostgreSQL
 from tests.support.held_resources import until_nothing_held
 from tests.support.marks import long, long_except
