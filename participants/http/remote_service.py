@@ -75,6 +75,7 @@ class RemoteService:
         transaction: RunningTransaction,
         signer: MessageSigner,
         sender: DecisionSender,
+        listed_urls: Sequence[Address],
         urls_that_voted: set[str],
     ) -> None:
         """`urls_that_voted` is the shared set of services that have voted in any transaction."""
@@ -86,6 +87,7 @@ class RemoteService:
         self._id = transaction.id  # reading the id forces the commit to be logged
         self._signer = signer
         self._sender = sender
+        self._listed_urls = listed_urls
         self._urls_that_voted = urls_that_voted
         self._pending_calls: dict[str, str] = {}
         """The URL of each unanswered call, by call id."""
@@ -109,6 +111,11 @@ class RemoteService:
         """The unanswered calls, for deadlock detection."""
         pending = self._pending_calls.items()
         return [BranchActivity("", url, int(call, 16), is_call=True) for call, url in pending]
+
+    def is_listed(self, url: str) -> bool:
+        """Return True if a request to `url` joins the transaction, at this or another service."""
+        address = Address.parse(url)
+        return any(base.contains(address) for base in self._listed_urls)
 
     async def begin(self, transaction: RunningTransaction, url: Address) -> CallMessage:
         """Register a new call and return the message for its header.
