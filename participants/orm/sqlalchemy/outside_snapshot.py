@@ -41,7 +41,8 @@ def listen() -> None:
         if open_snapshots:
             _adopt(self)
 
-    Session.__init__ = initialize_and_adopt  # type: ignore[method-assign]  # it has no event
+    # SQLAlchemy has no event for a new session.
+    Session.__init__ = initialize_and_adopt  # type: ignore[assignment, method-assign]
     event.listen(Engine, "engine_connect", _adopt)
 
 

@@ -16,14 +16,12 @@ class EngineService:
     `given` is the application's engine, `engine` its synchronous form, and `stock` the participant.
     """
 
-    def __init__(self, engine, stock, settings=None):
+    def __init__(self, engine, stock):
         self.given = engine
         self.is_async = engine.dialect.is_async
         self.engine = engine.sync_engine if self.is_async else engine
         self.stock = stock
-        self.coordinator = Coordinator(
-            "memory:", cluster="shop", participants=[stock], settings=settings
-        )
+        self.coordinator = Coordinator("memory:", cluster="shop", participants=[stock])
 
     async def run(self, body, **options):
         async def spawn():
