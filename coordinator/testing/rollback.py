@@ -111,6 +111,7 @@ async def rolled_back(
       further participant can join.
     - Its `timeout` and `attempts` are ignored, and it cannot join if it has `lock=`.
     - Its row locks last until the end of the block, also against the test's other connections.
+    - So do its `SET LOCAL` settings. If they select a tenant, a later session must select one too.
 
     Args:
         coordinator: The coordinator that runs the transaction.

@@ -166,6 +166,9 @@ class SessionGuard(Guard):
         """True if the transaction from before the call would stay open without Syncpoint."""
         return self.checkpoint is not None and self.checkpoint.is_in_block
 
+    def on_return(self) -> None:
+        """Record that a function has returned in a called service or a test."""
+
     def flush_pending(self) -> None:
         """Send the changes that the commit would send, and leave the session usable."""
         session = self.session

@@ -9,11 +9,11 @@ import pytest
 from sqlalchemy import event
 from sqlalchemy.exc import PendingRollbackError
 
-from syncpoint import TransactionAborted, TransactionError
+from syncpoint import SagaCompensated, Sagas, TransactionAborted, TransactionError
 from syncpoint.coordinator.transaction.context import current
-from tests.integration.orm.notes_app import Note, count, on
+from tests.integration.orm.notes_app import App, Note, count, on
 
-pytestmark = on("psycopg", "asyncpg", "pymysql")
+each_database = on("psycopg", "asyncpg", "pymysql")
 FIXES = r"uncommitted changes to Note: .*commit\(\).*rollback\(\).*expunge\(\)"
 CHANGES = {
     "add": lambda session, _: session.add(Note(id=3)),
@@ -39,6 +39,7 @@ def read(app):
     return [tuple(row) for row in app.query("SELECT id, body FROM note ORDER BY id")]
 
 
+@each_database
 @pytest.mark.parametrize("change", CHANGES)
 async def test_unflushed_change_aborts_unless_it_is_discarded(app, session, change):
     def work(end):
@@ -56,6 +57,7 @@ async def test_unflushed_change_aborts_unless_it_is_discarded(app, session, chan
         app.query("DELETE FROM note WHERE id = 2")
 
 
+@each_database
 async def test_attribute_that_keeps_its_value_is_no_change(app, session):
     flushes = []
     event.listen(session, "before_flush", lambda *_: flushes.append(None))
@@ -70,6 +72,7 @@ async def test_attribute_that_keeps_its_value_is_no_change(app, session):
     assert (app.stored, flushes) == ([1, 2], [])
 
 
+@each_database
 @pytest.mark.parametrize("use", ["before", "after", "never"])
 async def test_change_by_a_before_commit_callback_aborts(app, session, use):
     def work():
@@ -85,6 +88,7 @@ async def test_change_by_a_before_commit_callback_aborts(app, session, use):
     assert app.stored == [1]
 
 
+@each_database
 @pytest.mark.parametrize("commits", [False, True])
 async def test_changes_that_a_caught_rejection_has_discarded_cannot_commit(app, session, commits):
     def work():
@@ -99,3 +103,24 @@ async def test_changes_that_a_caught_rejection_has_discarded_cannot_commit(app, 
     with pytest.raises((TransactionAborted, PendingRollbackError)):
         await app.run(work)
     assert app.stored == [1]
+
+
+@on("psycopg", among=["psycopg"])
+async def test_step_with_an_unflushed_change_does_not_complete(server, driver, second_database):
+    app = App(server, driver, second_database)
+    sagas = Sagas(app.coordinator, service="notes")
+
+    @sagas.step(transactional=True, pivot=True)
+    def charge() -> None:
+        app.add(1)
+        app.sessions().add(Note(id=2))
+
+    @sagas.saga
+    async def order() -> None:
+        await charge()
+
+    async with app.coordinator:
+        with pytest.raises(SagaCompensated, match="uncommitted changes to Note"):
+            await order()
+    app.engine.dispose()
+    assert app.stored == []

@@ -30,9 +30,22 @@ UNCOMMITTED_ABORTS = CallDifference(_STRICT_RULE, ["+ caller aborted", *_ROLLBAC
 UNCOMMITTED_RESPONDS = CallDifference(
     _STRICT_RULE, ["- response 500", "+ response 200", "+ caller aborted"]
 )
+UNCOMMITTED_RESPONDS_NULL = CallDifference(
+    _STRICT_RULE,
+    ["- response 500", "- raised TransactionAborted", "+ response 200 null", "+ caller aborted"],
+)
+CLOSED_BEFORE_ABORT = CallDifference(_STRICT_RULE, ["- after_rollback", "- after_soft_rollback"])
 LATE_COMMIT = CallDifference(
     _STRICT_RULE,
-    ["- before_commit", "- after_insert", "- row note", "+ caller aborted", *_ROLLBACK_EVENTS],
+    [
+        "- before_commit",
+        "- after_insert",
+        "- after_commit",
+        "- row note",
+        "+ caller aborted",
+        "+ raised TransactionError",
+        *_ROLLBACK_EVENTS,
+    ],
 )
 UNSEEN_ROWS = CallDifference(
     "may not see the call's writes", ["- background sees 1", "+ background sees 0"]
@@ -73,7 +86,7 @@ ENDPOINTS: dict[str, Endpoints] = {
     "fastapi": {
         **_SQLALCHEMY,
         "plain/no_commit": [UNCOMMITTED_ABORTS],
-        "decorated/no_commit": [UNCOMMITTED_RESPONDS],
+        "decorated/no_commit": [UNCOMMITTED_RESPONDS_NULL],
         **_both("savepoint", NO_EVENT),
         **_both("begin_in_dependency", NO_EVENT),
         **_both("background", NO_EVENT, UNSEEN_ROWS, OUTLASTS_ABORT),
@@ -91,7 +104,7 @@ ENDPOINTS: dict[str, Endpoints] = {
     "flask": {
         **_SQLALCHEMY,
         "plain/no_commit": [],  # its teardown closes the session before the response
-        "decorated/no_commit": [UNCOMMITTED_RESPONDS],
+        "decorated/no_commit": [UNCOMMITTED_RESPONDS, CLOSED_BEFORE_ABORT],
         **_both("scoped", NO_EVENT),
         **_both("stream", NO_EVENT),
         **_both("on_close", NO_EVENT, CLOSE_JOINS),
