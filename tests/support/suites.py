@@ -83,6 +83,7 @@ MAIN = (
     "integration/postgres/twophase/test_postgres_votes.py",
     "integration/programs/test_programs.py::test_sample_agrees*django",
     "integration/programs/test_programs.py::test_sample_agrees*asyncpg-strict-two",
+    "integration/tasks/test_running_writers.py::test_return_aborts",
     "integration/tasks/test_table.py::test_sample",
     "integration/visibility/test_successors.py::test_successors_see_their_rows*stuck",
     # Kafka

@@ -258,14 +258,15 @@ async def test_call_running_at_commit_is_rolled_back(shop: Shop) -> None:
         await proceed.wait()
 
     shop.payments.before = wait
-    async with shop.coordinator.transaction():
-        await shop.take()
-        call = asyncio.create_task(shop.call())
-        await started.wait()
+    with pytest.raises(TransactionAborted, match="still running"):
+        async with shop.coordinator.transaction():
+            await shop.take()
+            call = asyncio.create_task(shop.call())
+            await started.wait()
     proceed.set()
     with pytest.raises(TransactionError, match="when the response arrived"):
         await call
-    assert await shop.settled() == (70, 100)
+    assert await shop.settled() == (100, 100)
 
 
 async def test_lost_second_phase_is_recovered_by_sweep(

@@ -15,7 +15,7 @@ import psycopg
 import pytest
 from fastapi import BackgroundTasks, Depends, HTTPException, Request, Response
 
-from syncpoint import OutcomeUnknown, TransactionAborted, TransactionError
+from syncpoint import OutcomeUnknown, Sagas, TransactionAborted, TransactionError
 from syncpoint.coordinator.transaction.context import current
 from syncpoint.testing import unreachable
 from tests.integration.tasks.shop import INSERT, add_passing_middleware
@@ -233,6 +233,26 @@ async def test_task_that_restarts_itself_does_not_keep_earlier_transactions(shop
     await until(lambda: sizes)
     await latest[0]
     assert sizes[0] < 10
+
+
+async def test_saga_worker_that_first_starts_in_an_aborted_transaction_runs(shop, take_warnings):
+    sagas = Sagas(shop.coordinator)
+
+    @sagas.step(pivot=True, transactional=True)
+    async def store(text: str) -> None:
+        await shop.write_in_session(text)
+
+    @sagas.saga
+    async def store_later(text: str) -> None:
+        await store(text)
+
+    with suppress(Failure):
+        async with shop.coordinator.transaction():
+            await store_later.enqueue("aborted")
+            raise Failure
+    await (await store_later.enqueue("later")).result()
+    assert await shop.count() == {"later": 1}
+    assert take_warnings() == []
 
 
 async def test_abort_hook_writes(shop, take_warnings):
