@@ -109,6 +109,7 @@ MAIN = (
     # HTTP services, commands and the daemon
     "integration/services/lra/test_lra_services.py",
     "integration/services/test_services.py",
+    "integration/services/test_stale_reads.py",
     "integration/commands/test_resolve.py",
     "integration/server/test_serve.py",
 )
