@@ -7,10 +7,13 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Iterator
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 MAX_DEPTH = 20
 _PLAIN_TYPES = frozenset({str, bytes, int, float, bool, type(None)})
+_is_adding = attrgetter("_state.adding")
+"""Django's documented test for an object that has not been saved."""
 
 
 class FoundRow(NamedTuple):
@@ -66,7 +69,7 @@ def identify_row(value: Any, path: str = "") -> FoundRow | None:
     cls = value.__class__  # unlike `type`, this sees through proxies such as `request.user`
     models = sys.modules.get("django.db.models")
     if models is not None and issubclass(cls, models.Model):
-        if value._state.adding or value.pk is None:  # `delete()` clears the primary key
+        if _is_adding(value) or value.pk is None:  # `delete()` clears the primary key
             return FoundRow(path, None)
         meta = cls._meta.concrete_model._meta
         key = value.pk if isinstance(value.pk, tuple) else (meta.pk.to_python(value.pk),)
