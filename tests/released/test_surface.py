@@ -27,8 +27,13 @@ OPENAPI_PROSE = ("description", "summary", "title", "version")
 BREAKS = (
     "had own_tasks=False",
     "had unenlisted_work='warn'",
-    "not-enlisted is gone",
-    "task-still-running is gone",
+    " key-of-other-service is gone",
+    " late-commit is gone",
+    " not-enlisted is gone",
+    " record-rolled-back is gone",
+    " saga-not-rolled-back is gone",
+    " task-still-running is gone",
+    " write-rolled-back is gone",
 )
 """The ends of the differences that are intended, and that the upgrade guide explains."""
 
