@@ -9,6 +9,8 @@
 | `connection_sends`                      | add `send(connection=...)` to a generated tree     |
 | `schedule`                              | order the steps of a program's tasks               |
 | `model`, `frames`, `calls`, `tenants`   | work out the results that the manual allows        |
+| `savepoints`, `locks`                   | follow rollbacks, and each lock's next holder      |
+| `grounds`                               | the refusals that need a cause in the program      |
 | `effects`, `errors`, `reporting`        | record a run; `Undecided` lists the open results   |
 | `world`, `databases`, `stacks`, `hosts` | run a program, and collect its rows and leaks      |
 | `shrinker`                              | reduce a disagreement to a runnable file           |

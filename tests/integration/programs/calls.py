@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import contextmanager, nullcontext
-from dataclasses import replace
 
 from syncpoint import Outcome
 from syncpoint.coordinator.transaction.context import current
@@ -15,6 +14,7 @@ from .effects import (
     Transaction,
     Undecided,
 )
+from .grounds import Ground
 from .syntax import ORM
 
 JOINING = ("required", "supports", "mandatory")
@@ -24,9 +24,10 @@ STARTING = ("required", "requires_new")
 class RunningCall:
     """One call of a transactional function, with all its attempts."""
 
-    def __init__(self, frame, node):
+    def __init__(self, frame, node, lock_name):
         self.frame = frame
         self.node = node
+        self.lock_name = lock_name
         self.model = frame.model
         self.attempts = []
         self.is_outermost = not frame.is_in_call
@@ -48,7 +49,7 @@ class RunningCall:
             return self._join()
         if propagation in STARTING:
             return self._run_attempt(real)
-        return nullcontext(replace(frame, transaction=self.model.outside, savepoints=(), task=None))
+        return nullcontext(frame.suspend())
 
     @contextmanager
     def _join(self):
@@ -56,7 +57,7 @@ class RunningCall:
         is_late = self.frame.is_late
         transaction.joined_functions += not is_late
         try:
-            yield replace(self.frame, is_joined=self.frame.is_joined or not is_late)
+            yield self.frame
         except BaseException:
             if not transaction.exit:
                 transaction.must_abort = "a function that had joined raised"
@@ -79,6 +80,8 @@ class RunningCall:
             transaction.must_abort = "its function raised"
             raise
         transaction.exit = "returned"
+        if transaction.busy_tasks - transaction.finished_tasks:
+            self.model.grounds.add(Ground.RUNNING_TASK)
 
     def _begin_attempt(self, real):
         frame = self.frame
@@ -92,9 +95,11 @@ class RunningCall:
             is_own = self.node.retry == "loop"
             circumstances |= {Circumstance.IN_OWN_RETRY if is_own else Circumstance.IN_RETRY}
             self._owe_early_changes()
-        if frame.is_late and self.node.propagation == "required" and frame.must_not_write:
+        if frame.is_late and self.node.propagation == "required":
             transaction.caller = frame.transaction
         inner = frame.enter_transaction(transaction, frame.sessions, circumstances)
+        if self.node.has_lock:
+            self.model.add_hold(self.lock_name).transactions.add(transaction)
         self.attempts.append(inner)
         self.model.transactions.append(transaction)
         for effect in self.early_changes:
@@ -106,6 +111,9 @@ class RunningCall:
                 # One that ends during the `before_commit` callbacks is still in time.
                 if transaction.joined_functions:
                     transaction.must_abort = "a function that had joined was still running"
+                running_writers = transaction.writers - transaction.finished_tasks - {None}
+                if running_writers and not self.model.configuration.is_sync:  # not for threads
+                    transaction.must_abort = "a task that had written was still running"
                 inner.end_transaction()
 
         real.after_end(end, first=True)

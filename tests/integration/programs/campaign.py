@@ -25,7 +25,9 @@ def plan_jobs(seeds, release=None, **options):
     """Return the jobs for a range of seeds. The options are attributes of `Job`."""
     jobs = []
     for block in split_into_blocks(seeds):
-        configuration = replace(configure(block.start), has_connection_sends=release is None)
+        configuration = configure(block.start)
+        if release in ("0.7.0", "0.8.0"):
+            configuration = replace(configuration, has_connection_sends=False)
         if release == "0.7.0":  # its outbox has neither consumers nor an order
             configuration = replace(configuration, ordered=False, has_broker=False)
         jobs.append(Job(block, configuration, **options))
@@ -103,14 +105,14 @@ def ask(worker, job):
     return answer
 
 
-def plan_replay(program, planted_bug=None):
-    return [Job(range(1), program.configuration, planted_bug=planted_bug, program=program)]
+def plan_replay(program, **options):
+    return [Job(range(1), program.configuration, program=program, **options)]
 
 
 def replay(program, planted_bug=None):
     """Run one program on new servers, print its results, and return 1 if they are wrong."""
     with Servers() as servers, Campaign(servers) as campaign:
-        report = campaign.run(plan_replay(program, planted_bug))
+        report = campaign.run(plan_replay(program, planted_bug=planted_bug))
     print(*report.details, sep="\n")
     print(*(f"WRONG: {each.disagreement}" for each in report.findings), sep="\n")
     return int(bool(report.findings))

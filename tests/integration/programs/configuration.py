@@ -37,6 +37,9 @@ ROTATION = (
 LAYOUTS = ("one", "two", "mysql", "own-log", "one", "mixed", "two")
 """The layouts of successive blocks. Its length and that of `ROTATION` have no common factor."""
 
+STOCK_DB = "x"
+"""The PostgreSQL database of the stock service, which only that service uses."""
+
 BROKER_PERIOD = 9
 """Only one block in so many has Kafka handlers, which are expensive."""
 
@@ -50,7 +53,7 @@ class Configuration:
             In `two` both can, and in `mysql` the second is MySQL. The log is in `a`, except in
             `own-log`, which is otherwise like `two`.
         ordered: The option of the outbox, which is in `a`.
-        has_connection_sends: False for a recorded release, which lacks `send(connection=...)`.
+        has_connection_sends: False for a recorded release that lacks `send(connection=...)`.
     """
 
     stack: str
@@ -76,11 +79,15 @@ class Configuration:
     def databases(self):
         return "a" if self.layout == "one" else "ab"
 
+    @property
+    def all_databases(self):
+        return self.databases + STOCK_DB
+
     def is_mysql(self, db):
         return db == "b" and self.layout == "mysql"
 
     def can_prepare(self, db):
-        return db == "b" or self.layout not in ("one", "mixed")
+        return db != "a" or self.layout not in ("one", "mixed")
 
     def has_connection(self, db):
         """Return False if `connection()` would mix two drivers on one database."""

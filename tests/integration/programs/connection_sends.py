@@ -1,7 +1,7 @@
 """Add `send(connection=...)` to a finished program.
 
 Its choices have their own random stream, so the rest of a seed's program is the same on recorded
-releases, which lack that argument.
+releases that lack that argument.
 """
 
 from __future__ import annotations

@@ -79,6 +79,12 @@ class PostgresTables:
         (oid,) = self._connection.execute(own_oid).fetchone()
         self._connection.execute(_COLLECT.format(oid=oid))
 
+    def add_fence(self, statements):
+        """Create the table of fencing tokens, given the schema of the database's participant."""
+        for statement in statements:
+            if "syncpoint_fence" in statement:
+                self._connection.execute(statement)
+
     def add_outbox(self, statements):
         """Create the outbox. No relay runs, so its records stay until they are collected."""
         for statement in statements:
@@ -87,6 +93,10 @@ class PostgresTables:
             WITH sent AS (DELETE FROM syncpoint_outbox RETURNING value, header_values[1] AS header)
             SELECT leaks, items, (SELECT array_agg(ARRAY[value, header]) FROM sent) FROM collect()
         """
+
+    def list_tags(self):
+        """Return the tags of the rows that are visible now."""
+        return [tag for (tag,) in self._connection.execute("SELECT tag FROM item")]
 
     def collect(self):
         """Delete all rows and records. Return their tags, databases and details, and leaks."""
@@ -118,6 +128,11 @@ class MySQLTables:
         with self._connection.cursor() as cursor:
             for statement in MYSQL_SCHEMA:
                 cursor.execute(statement)
+
+    def list_tags(self):
+        with self._connection.cursor() as cursor:
+            cursor.execute("SELECT tag FROM item")
+            return [tag for (tag,) in cursor.fetchall()]
 
     def collect(self):
         """Like `PostgresTables.collect`. A leaked branch shows as a lock on its rows.

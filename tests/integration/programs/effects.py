@@ -21,11 +21,7 @@ class Undecided(StrEnum):
 
     CANCELLED = "a task was cancelled during the statement or the commit"
     OUTLIVED = "a task outlived the transactional function"
-    OTHER_TASK = "a savepoint was rolled back while another task used its connection"
-    BOUND_CONNECTION = "a session's savepoint surrounded a write on the Connection that it uses"
-    INNER_SAVEPOINT = "connection() wrote in the savepoints of two sessions"
     FAILED_SESSION = "an unplanned error interrupted a session with uncommitted changes"
-    LATE_CHANGE = "a before_commit callback changed a strict session, and did not call commit()"
     UNCOMMITTED_LISTENER = "a session with an after_commit listener never called commit()"
 
 
@@ -45,7 +41,8 @@ class Circumstance(StrEnum):
     ENLISTED = "enlisted"
     AFTER_CALL_IN_BLOCK = "after a call in begin()"
     IN_SAVEPOINT = "in a rolled-back savepoint"
-    DURING_OTHER_SAVEPOINT = "during another session's savepoint"
+    ELSEWHERE = "not on that savepoint's connection"
+    DURING_OTHER_SAVEPOINT = "during a savepoint that it is not in"
     AFTER_SAVEPOINT = "after a savepoint's rollback"
     AFTER_OTHER_SAVEPOINT = "after another session's savepoint"
     AFTER_EMPTY_COMMIT = "after an empty commit"
@@ -84,7 +81,9 @@ class Transaction:
         runs: The number of times that its function ran, which is once for each record of a batch.
         handles: The sessions and connections that have joined it.
         senders: Those that have run a statement in it.
+        unenlisted: Those that it has used without `enlist()`.
         writers: The tasks that have written in it.
+        busy_tasks: Those that have begun a statement which Syncpoint may count as a write.
         driver_errors: The disagreements that a cancelled statement would explain.
     """
 
@@ -100,14 +99,21 @@ class Transaction:
     open_savepoints: int = 0
     handles: set = field(default_factory=set)
     senders: set = field(default_factory=set)
+    unenlisted: set = field(default_factory=set)
     finished_tasks: set = field(default_factory=set)
     writers: set = field(default_factory=set)
+    busy_tasks: set = field(default_factory=set)
+    has_read: bool = False
     has_cancelled_statement: bool = False
     driver_errors: list = field(default_factory=list)
 
     @property
     def is_stored(self):
         return self.committed and (self.caller is None or self.caller.is_stored)
+
+    @property
+    def with_callers(self):
+        return (self, *self.caller.with_callers) if self.caller else (self,)
 
 
 @dataclass(eq=False)
@@ -155,10 +161,13 @@ class Effect:
     """One execution of a statement that stores a row, a record, a saga or an event, or calls back.
 
     Attributes:
-        frame: The place that sent it, or that created it if it is still pending.
+        origin: The place that created it.
+        frame: The place that sent it, or its origin if it is still pending.
         details: The allowed tenants of a row, or the header of a record. None allows any.
         earlier_tenants: Those of a row whose flush may have preceded a `before_commit` callback.
         is_finished: True once its statement has returned or raised.
+        is_revoked: True once a savepoint's block that has created it was rolled back.
+        is_undone: True if such a rollback has removed it, so that the transaction need not abort.
         may_commit_alone: True if it may be stored although its transaction has aborted.
         is_owed: True if it preceded the call and an abort has discarded it. No retry may commit.
         is_forfeited: True if that abort was not retryable, so that later calls may commit.
@@ -166,6 +175,7 @@ class Effect:
 
     kind: str
     tag: str
+    origin: object
     frame: object
     state: State
     handle: Handle | None = None
@@ -174,6 +184,8 @@ class Effect:
     earlier_tenants: set = field(default_factory=set)
     undecided: Undecided | None = None
     is_finished: bool = False
+    is_revoked: bool = False
+    is_undone: bool = False
     may_commit_alone: bool = False
     is_owed: bool = False
     is_forfeited: bool = False
@@ -189,6 +201,8 @@ class Effect:
 
     def expect(self):
         """Return whether it must be stored, or the reason why that is undecided."""
+        if self.is_revoked and self.frame.is_active:
+            return False
         if self.frame.transaction.is_stored:
             if self.undecided is Undecided.OUTLIVED and self.state is State.KEPT:
                 return True  # either with the transaction or on its own

@@ -11,6 +11,7 @@ from syncpoint.coordinator.transaction.context import current
 
 from . import errors, syntax
 from .calls import RunningCall
+from .configuration import STOCK_DB
 from .effects import (
     Circumstance,
     Effect,
@@ -19,20 +20,16 @@ from .effects import (
     Transaction,
     Undecided,
 )
+from .grounds import Ground
 from .model import Model
 from .reporting import Deferred, Execution, Locked
-from .syntax import ORM, PROVIDED, SESSION
-from .tenants import NO_TENANT, Setting, list_allowed_tenants
+from .savepoints import Savepoint
+from .syntax import ORM, PROVIDED, SESSION, STOCK
+from .tenants import NO_TENANT, Setting, is_foreign, list_allowed_tenants
 
 IMMEDIATE_FAILURES = ("bad", "conflict")
 UNCOMMITTED = (State.PENDING, State.SENT)
-
-
-@dataclass(eq=False)
-class OpenSavepoint:
-    handle: Handle
-    is_rolled_back: bool = False
-    has_failed_flush: bool = False
+NO_WRITES = syntax.Read | syntax.Open | syntax.Catch | syntax.Raise | syntax.Concurrently
 
 
 @dataclass(frozen=True, eq=False)
@@ -40,9 +37,11 @@ class Frame:
     """A place in the running program. The method `on_<statement>` surrounds each statement.
 
     Attributes:
+        callers_savepoints: In a called service, the savepoints around the call.
+        holds: The acquisitions of the locks around this place.
+        service: The called service, if any.
         task: Identifies the task or thread, unless it is that of the transaction's function.
         is_loose: True in a task that can outlast the statement that started it.
-        is_joined: True if this task is in a function that has joined the transaction.
         is_in_call: True within a transactional call, even if its transaction is suspended.
     """
 
@@ -50,9 +49,11 @@ class Frame:
     transaction: Transaction
     sessions: tuple = ()
     savepoints: tuple = ()
+    callers_savepoints: tuple = ()
+    holds: tuple = ()
+    service: str = ""
     task: object = None
     is_loose: bool = False
-    is_joined: bool = False
     is_in_call: bool = False
     circumstances: frozenset = field(default_factory=frozenset)
 
@@ -63,6 +64,7 @@ class Frame:
     def _execute(self, node):
         execution = Execution(self, node)
         name = re.sub(r"(?<=.)([A-Z])", r"_\1", type(node).__name__).lower()
+        self._note_statement(node)
         try:
             with getattr(self, f"on_{name}")(node, execution):
                 yield execution
@@ -70,13 +72,37 @@ class Frame:
             self.model.note_error(node, self, error)
             raise
 
+    def _note_statement(self, node):
+        for savepoint in self.savepoints:
+            savepoint.note_statement(node)
+        if self.task is not None and not isinstance(node, NO_WRITES):
+            self.transaction.busy_tasks.add(self.task)
+            if self.is_late:
+                self.model.grounds.add(Ground.RUNNING_TASK)
+        if dbs := getattr(node, "db", "") or getattr(node, "dbs", ""):
+            self.model.is_invalid |= (dbs == STOCK_DB) != (self.service == STOCK)
+
     def within(self, circumstance, **changes):
         return replace(self, circumstances=self.circumstances | {circumstance}, **changes)
 
     def enter_transaction(self, transaction, sessions, circumstances):
+        for hold in self.holds:
+            if hold.is_open:
+                hold.transactions.add(transaction)
         return Frame(
-            self.model, transaction, sessions, is_in_call=True, circumstances=circumstances
+            self.model,
+            transaction,
+            sessions,
+            holds=self.holds,
+            service=self.service,
+            is_in_call=True,
+            circumstances=circumstances,
         )
+
+    def suspend(self):
+        """Return the frame of a function that runs outside the transaction."""
+        outside = self.model.outside
+        return replace(self, transaction=outside, savepoints=(), callers_savepoints=(), task=None)
 
     @property
     def is_active(self):
@@ -89,11 +115,8 @@ class Frame:
         return is_running and bool(self.transaction.exit)
 
     @property
-    def must_not_write(self):
-        """True if a late task's write must raise: see "Concurrent tasks and threads"."""
-        transaction = self.transaction
-        has_aborted = transaction.has_ended and not transaction.committed
-        return transaction.exit == "raised" or has_aborted or self.task in transaction.writers
+    def enclosing_savepoints(self):
+        return self.callers_savepoints + self.savepoints
 
     def has_suspended(self, other):
         return other.is_active and other.transaction is not self.transaction
@@ -121,10 +144,17 @@ class Frame:
             self.model.is_invalid |= any(each.handle is handle for each in self.savepoints)
             # As in plain SQLAlchemy, this would end the transaction under its session.
             self.model.is_invalid |= bool(handle.owner) and handle not in self.transaction.handles
-        needs_enlist = self.is_active and not self.model.configuration.auto_enlist
-        if needs_enlist and not isinstance(node, syntax.Enlist):
-            self.model.is_invalid |= handle.enlisted_in is not self.transaction
+        if self.is_unenlisted(handle) and not isinstance(node, syntax.Enlist):
+            self.model.is_invalid |= isinstance(node, syntax.Savepoint | syntax.SetTenant)
+            self.model.is_invalid |= self.is_held_by_suspended(handle)
+            self.transaction.unenlisted.add(handle)
+            if isinstance(node, syntax.Write | syntax.SendThrough):
+                self.model.grounds.add(Ground.UNENLISTED)
         return handle
+
+    def is_unenlisted(self, handle):
+        needs_enlist = self.is_active and not self.model.configuration.auto_enlist
+        return needs_enlist and handle.is_own and handle.enlisted_in is not self.transaction
 
     def commits_by_itself(self, handle):
         """Return True if a session's changes need no `commit()` when the function returns."""
@@ -152,18 +182,20 @@ class Frame:
             return
         effect.details = None if effect.kind == "row" else effect.details
         effect.circumstances.add(Circumstance.LATE)
-        if not self.must_not_write:
-            effect.may_commit_alone = True
         effect.leave_undecided(Undecided.OUTLIVED)
 
     @contextmanager
-    def using(self, handle, *, flushes=True, runs_sql=False, may_fail=False):
+    def using(self, handle, *, flushes=True, runs_sql=False, writes=False, may_fail=False):
         """Surround the use of a session, which joins the transaction and may flush first."""
         flushed = handle.list_effects(State.PENDING) if flushes else []
-        if self.is_active:
+        is_unenlisted = handle in self.transaction.unenlisted
+        if self.is_active and not is_unenlisted:
             self.transaction.handles.add(handle)
+        if is_unenlisted and flushed:
+            self.model.grounds.add(Ground.UNENLISTED)
         if flushed or runs_sql:
             self.transaction.senders.add(handle)
+        self.note_foreign_settings(handle)
         origins = {each: each.frame for each in flushed}
         for effect in flushed:
             self.send(effect)
@@ -171,6 +203,8 @@ class Frame:
             yield
         except Exception as error:
             handle.was_refused |= isinstance(error, ConfigurationError)
+            if is_unenlisted and (writes or flushed) and not self.is_late:
+                self.transaction.must_abort = "a session that was not enlisted tried to write"
             if errors.is_refusal(error) and self.is_held_by_suspended(handle):
                 for effect, frame in origins.items():
                     effect.frame = frame
@@ -183,8 +217,15 @@ class Frame:
         except BaseException:
             self.interrupt(handle, flushed, Undecided.CANCELLED)
             raise
+        if is_unenlisted and (writes or flushed) and not self.is_late:
+            self.model.disagree("a session that was not enlisted wrote")
         if flushed and not self.is_late:
             self.transaction.writers.add(self.task)
+
+    def note_foreign_settings(self, handle):
+        """Allow the refusal of a session that may inherit the tenant of another."""
+        if any(is_foreign(each, handle) for each in self.model.settings):
+            self.model.grounds.add(Ground.INHERITED_TENANT)
 
     def interrupt(self, handle, flushed, reason):
         """Follow an error that may have come before, during or after a flush."""
@@ -235,10 +276,14 @@ class Frame:
     @contextmanager
     def producing(self, kind, execution, state=State.KEPT, **fields):
         """Surround the statement that produces an effect."""
-        effect = Effect(kind, execution.tag, self, state, **fields)
+        effect = Effect(kind, execution.tag, self, self, state, **fields)
         effect.circumstances |= self.circumstances
         self.model.effects.append(effect)
         was_late = self.is_late
+        for savepoint in self.enclosing_savepoints:  # its task may have outlasted the block
+            if savepoint.has_ended and savepoint.is_rolled_back and not was_late:
+                effect.is_revoked = True
+                effect.circumstances.add(Circumstance.IN_SAVEPOINT)
         self.check_lateness(effect)
         try:
             yield effect
@@ -254,7 +299,7 @@ class Frame:
             effect.is_finished = True
         if self.is_late:
             self.check_lateness(effect)
-        elif effect.state is not State.PENDING:
+        else:
             self.transaction.writers.add(self.task)
 
     # Simple statements.
@@ -264,13 +309,17 @@ class Frame:
         handle = self.find_handle(node)
         is_deferred = node.how != "sql" and node.via != ORM
         runs_sql = node.how in ("sql", "update")
+        self.transaction.has_read |= node.how == "update"
         fails_now = execution.tag in IMMEDIATE_FAILURES and not is_deferred
         if node.how == "loaded":  # the new value replaces one that has not been flushed
             for earlier in handle.list_effects(State.PENDING):
                 if f"-t{node.number}." in earlier.tag:
                     earlier.drop()
+        use = self.using(
+            handle, flushes=runs_sql, runs_sql=runs_sql, writes=not is_deferred, may_fail=fails_now
+        )
         with (
-            self.using(handle, flushes=runs_sql, runs_sql=runs_sql, may_fail=fails_now),
+            use,
             self.producing("row", execution, State.PENDING, handle=handle, db=node.db) as effect,
         ):
             handle.effects.append(effect)
@@ -301,8 +350,22 @@ class Frame:
                 if effect.db == node.db:  # PostgreSQL answers a plain COMMIT with a rollback
                     effect.drop()
 
+    @contextmanager
     def on_read(self, node, _):
-        return self.using(self.find_handle(node), runs_sql=True)
+        rows = (each for each in self.model.effects if each.kind == "row" and each.db == node.db)
+        self.transaction.has_read = True
+        misses_rows = any(map(self.follows_call_of, rows))
+        with self.using(self.find_handle(node), runs_sql=True):
+            yield
+        if misses_rows and not self.model.configuration.is_mysql(node.db):
+            self.transaction.must_abort = "a call read a table that an earlier call had written"
+
+    def follows_call_of(self, effect):
+        """Return True in a called service, for prepared work of an earlier call."""
+        call = effect.frame.transaction
+        is_sibling = call.caller is not None and call.caller is self.transaction.caller
+        is_prepared = call.committed and effect.state is State.KEPT and not effect.undecided
+        return bool(self.service) and is_sibling and is_prepared
 
     def on_flush(self, node, _):
         handle = self.find_handle(node)
@@ -344,6 +407,7 @@ class Frame:
     @contextmanager
     def on_enlist(self, node, _):
         handle = self.find_handle(node)
+        self.transaction.unenlisted.discard(handle)
         with self.using(handle, flushes=False):
             yield
         handle.enlisted_in = self.transaction
@@ -357,7 +421,10 @@ class Frame:
     def on_send_through(self, node, execution):
         """The record is a write of its session, also in a global transaction."""
         handle = self.find_handle(node)
-        with self.using(handle, flushes=False), self.on_send(node, execution) as effect:
+        with (
+            self.using(handle, flushes=False, writes=True),
+            self.on_send(node, execution) as effect,
+        ):
             effect.kind = "joined record" if self.is_active else "plain record"
             yield
         if handle.is_own:
@@ -386,7 +453,8 @@ class Frame:
         bound = (Handle(node.connection_variable, node.dbs, handle),) if node.is_bound else ()
         inner = replace(self, sessions=(*self.sessions, handle, *bound))
         if node.listens:
-            listener = Effect("callback", execution.tag, self, State.SENT, handle, is_finished=True)
+            listener = Effect("callback", execution.tag, self, self, State.SENT, handle)
+            listener.is_finished = True
             handle.effects.append(listener)
             self.model.effects.append(listener)
         block_end = Deferred()
@@ -433,24 +501,27 @@ class Frame:
     @contextmanager
     def on_savepoint(self, node, execution):
         handle = self.find_handle(node)
-        savepoint = OpenSavepoint(handle)
+        earlier = {*self.model.settings, *filter(is_on_server, self.model.effects)}
+        savepoint = Savepoint(handle, self, earlier)
         inner = replace(self, savepoints=(*self.savepoints, savepoint))
+        unflushed = handle.list_effects(State.PENDING)
         was_broken = handle.is_broken
         block_start = Deferred()
         block_end = Deferred()
-        earlier = None
+        has_begun = False
 
         @contextmanager
         def enter_body():
-            nonlocal earlier
+            nonlocal has_begun
             block_start.leave()
-            earlier = {*self.model.settings, *filter(is_on_server, self.model.effects)}
-            earlier -= unfinished
+            has_begun = True
+            earlier.update(self.model.settings, unflushed)
             yield inner
+            savepoint.has_returned = True
             block_end.enter(inner.using(handle, flushes=not savepoint.has_failed_flush))
 
         execution.enter_body = enter_body
-        unfinished = {each for each in self.model.effects if not each.is_finished}
+        self.model.savepoints.append(savepoint)
         self.transaction.open_savepoints += 1
         is_cancelled = False
         try:
@@ -458,67 +529,30 @@ class Frame:
                 block_start.enter(self.using(handle))
                 yield
         except BaseException as error:
-            savepoint.is_rolled_back = True
+            savepoint.is_rolled_back = has_begun
             is_cancelled = not isinstance(error, Exception)
             raise
         finally:
             self.transaction.open_savepoints -= 1
-            if earlier is not None and savepoint.is_rolled_back:
+            savepoint.has_ended = True
+            if savepoint.is_rolled_back:
                 handle.is_broken = was_broken
-                self.roll_back_to(savepoint, earlier, is_cancelled)
+                savepoint.roll_back(is_cancelled)
             if not self.is_active:
                 self.release_settings(handle, early=True)
 
-    def roll_back_to(self, savepoint, earlier, is_cancelled):
-        """Apply a savepoint's rollback to everything that is not `earlier`."""
-        owner = savepoint.handle
-        for handle in self.transaction.handles:
-            handle.history.add(
-                Circumstance.AFTER_SAVEPOINT
-                if handle is owner or not owner.is_sqlalchemy
-                else Circumstance.AFTER_OTHER_SAVEPOINT
-            )
-        for setting in self.model.settings:
-            if setting in earlier or setting.transaction is not self.transaction:
-                continue
-            if setting.db in owner.dbs and is_other_session(setting.handle, owner):
-                setting.binds_others = False
-            elif setting.db in owner.dbs:
-                setting.release()
-        for effect in self.model.effects:
-            if effect in earlier or effect.frame.transaction is not self.transaction:
-                continue
-            if not effect.db or effect.db not in owner.dbs or effect.state is State.DROPPED:
-                continue
-            if effect.state is State.PENDING and effect.handle is not owner:
-                continue
-            if effect.state is State.PENDING and savepoint.has_failed_flush:
-                continue  # it was added after the rollback, as in plain SQLAlchemy
-            if effect.kind == "callback" and owner.via != ORM:
-                continue
-            is_other = is_other_session(effect.handle, owner)
-            if is_other and self.model.configuration.auto_enlist:  # it stays, or everything aborts
-                effect.circumstances.add(Circumstance.DURING_OTHER_SAVEPOINT)
-            elif is_other and owner.is_session:
-                effect.leave_undecided(Undecided.BOUND_CONNECTION)
-            elif effect.state is not State.PENDING and not effect.frame.is_sequential_in(
-                savepoint, self
-            ):
-                effect.leave_undecided(Undecided.OTHER_TASK)
-            elif is_cancelled:
-                effect.leave_undecided(Undecided.CANCELLED)
-            elif may_precede(effect, savepoint):
-                effect.leave_undecided(Undecided.INNER_SAVEPOINT)
-            else:
-                effect.circumstances.add(Circumstance.IN_SAVEPOINT)
-                effect.drop()
-                if self.is_late:  # the commit may have preceded the rollback
-                    effect.leave_undecided(Undecided.OUTLIVED)
+    def on_lock(self, _, execution):
+        execution.enter_body = lambda: self.holding(execution.tag)
+        return nullcontext()
 
-    def is_sequential_in(self, savepoint, opener):
-        """Return True if this place is in a savepoint's block, and cannot outlast that block."""
-        may_outlast = self.task is not opener.task and self.is_loose
-        return savepoint in self.savepoints and not may_outlast
+    @contextmanager
+    def holding(self, name):
+        """Surround the code that runs under a lock, and yield its frame."""
+        hold = self.model.add_hold(name)
+        try:
+            yield replace(self, holds=(*self.holds, hold))
+        finally:
+            hold.is_open = False
 
     def on_task(self, node, execution):
         parent = next(
@@ -530,9 +564,7 @@ class Frame:
         @contextmanager
         def enter_body():
             try:
-                yield self.within(
-                    Circumstance.IN_TASK, task=task, is_loose=is_loose, is_joined=False
-                )
+                yield self.within(Circumstance.IN_TASK, task=task, is_loose=is_loose)
             finally:
                 self.transaction.finished_tasks.add(task)
 
@@ -548,7 +580,7 @@ class Frame:
                         self.model.settings, self.transaction, handle, effect.db
                     )
             try:
-                yield self.within(Circumstance.IN_CALLBACK, savepoints=(), is_joined=False)
+                yield self.within(Circumstance.IN_CALLBACK, savepoints=())
             except Exception:
                 self.transaction.must_abort = "a before_commit callback raised"
                 raise
@@ -562,7 +594,7 @@ class Frame:
         def enter_body():
             caller = replace(self.transaction.opener, sessions=(), is_in_call=True)
             if current() is None:
-                caller = replace(caller, transaction=self.model.outside, savepoints=())
+                caller = caller.suspend()
             return nullcontext(caller.within(Circumstance.IN_AFTER_COMMIT))
 
         execution.enter_body = enter_body
@@ -571,10 +603,14 @@ class Frame:
     # Transactions.
 
     @contextmanager
-    def on_call_service(self, _, execution):
+    def on_call_service(self, node, execution):
         self.model.is_invalid |= not self.is_active
         call = Transaction(caller=self.transaction)
-        inner = self.enter_transaction(call, (), self.circumstances)
+        inner = replace(
+            self.enter_transaction(call, (), self.circumstances),
+            callers_savepoints=self.savepoints,
+            service=node.service,
+        )
 
         @contextmanager
         def enter_body():
@@ -601,7 +637,7 @@ class Frame:
 
     @contextmanager
     def on_call(self, node, execution):
-        call = RunningCall(self, node)
+        call = RunningCall(self, node, execution.tag)
         execution.enter_body = call.enter_body
         try:
             yield
@@ -614,6 +650,7 @@ class Frame:
         """Commit or discard the remaining changes of the transaction's sessions."""
         transaction = self.transaction
         transaction.has_ended = True
+        self.check_unflushed_changes()
         for handle in transaction.handles:
             handle.has_left_transaction = True
             if not transaction.committed and handle not in transaction.senders:
@@ -633,30 +670,20 @@ class Frame:
                         self.send(effect)
                     effect.state = State.KEPT
                 else:
-                    if (
-                        Circumstance.IN_CALLBACK in effect.circumstances
-                        and effect.state is State.PENDING
-                    ):
-                        effect.leave_undecided(Undecided.LATE_CHANGE)
                     effect.drop()
+
+    def check_unflushed_changes(self):
+        """Require an abort if the commit would leave out changes that a session still has."""
+        transaction = self.transaction
+        for handle in transaction.handles | transaction.unenlisted:
+            if handle in transaction.handles and self.commits_by_itself(handle):
+                continue
+            for effect in handle.list_effects(State.PENDING):
+                self.model.grounds.add(Ground.UNFLUSHED)
+                is_own = effect.frame.transaction is transaction
+                if is_own and not (effect.undecided or effect.frame.is_late):
+                    transaction.must_abort = "a session had unflushed changes"
 
 
 def is_on_server(effect):
     return effect.is_finished and effect.state is not State.PENDING
-
-
-def may_precede(effect, savepoint):
-    """Return True for a write of `connection()` that a session's delayed savepoint can miss."""
-    if effect.kind != "row" or effect.handle.via != syntax.CONNECTION:
-        return False
-    savepoints = effect.frame.savepoints
-    inner = savepoints[savepoints.index(savepoint) + 1 :]
-    owner = savepoint.handle
-    return owner.is_session and any(is_other_session(each.handle, owner) for each in inner)
-
-
-def is_other_session(writer, owner):
-    """Return True for two different sessions or connections of SQLAlchemy."""
-    return (
-        writer is not None and writer is not owner and writer.is_sqlalchemy and owner.is_sqlalchemy
-    )

@@ -12,13 +12,15 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from . import syntax
+from .configuration import STOCK_DB
 from .connection_sends import add_connection_sends
-from .syntax import CONNECTION, ORM, PROVIDED, SESSION
+from .syntax import CONNECTION, ORM, PROVIDED, SESSION, SHOP, STOCK
 
 STATEMENTS = {
     "session": 5,
     "guarded_savepoint": 5,
     "tasks": 5,
+    "spanning_savepoint": 6,
     "commit": 4,
     "savepoint": 2,
     "send": 2,
@@ -35,6 +37,7 @@ STATEMENTS = {
     "read": 1,
     "set_tenant": 1,
     "service": 1,
+    "unenlisted": 1.5,
     "enqueue": 0.7,
     "notify": 0.3,
 }
@@ -48,9 +51,21 @@ TRAITS = {
     "second_session": 0.1,  # the request has two sessions
     "second_call": 0.1,
     "key": 0.07,
+    "lock": 0.1,
     "host": 0.07,
 }
 """The probability of each feature that shapes the request or its calls."""
+
+SPANNED_WORK = {
+    "other_database": 5,
+    "stock_call": 4,
+    "service": 1,
+    "enqueue": 2.5,
+    "notify": 2,
+    "send": 1,
+    "tasks": 1.5,
+}
+"""The weight of each kind of work for which a savepoint spans more than one connection or task."""
 
 MAX_DEPTH = 4
 MAX_STATEMENTS = 30
@@ -66,16 +81,25 @@ class Scope:
         is_active: True in a global transaction.
         sessions: The `Open` statements whose variables it may use.
         reserved: Those that only a `requires_new` function may use.
+        unenlisted: Those that the function uses without `enlist()`.
         held: The variables that are in a block, and so must neither commit nor roll back.
         place: `body`, or within a `task`, a `callback` or a `service`.
+        is_in_stock: True in the stock service, which has only its database.
     """
 
     is_active: bool = False
     sessions: tuple = ()
     reserved: tuple = ()
+    unenlisted: tuple = ()
     held: tuple = ()
     place: str = "body"
     depth: int = 0
+    is_in_stock: bool = False
+
+    @property
+    def can_publish(self):
+        """True if it has an outbox and sagas."""
+        return self.is_active and not self.is_in_stock
 
 
 class Generator:
@@ -99,13 +123,15 @@ class Generator:
             options["body"] = tuple(body)
         return kind(next(self.numbers), *values, **options)
 
-    def choose_database(self):
+    def choose_database(self, scope):
+        if scope.is_in_stock:
+            return STOCK_DB
         return self.random.choice("a" + self.configuration.databases)
 
-    def choose_access(self, scope, accepts=lambda via, db: True):
+    def choose_access(self, scope, accepts=lambda via, db: True, db=None):
         """Return a way to a database and that database, or None."""
         configuration = self.configuration
-        db = self.choose_database()
+        db = db or self.choose_database(scope)
         choices = [(each.variable, self.random.choice(each.dbs)) for each in scope.sessions] * 4
         if configuration.is_django:
             choices += [(ORM, db)] * 3
@@ -171,7 +197,14 @@ class Generator:
     def make_caught_call(self, scope, host="function"):
         if "requires_new" in self.features and self.chance(0.4):
             scope = replace(scope, sessions=(), reserved=scope.sessions)
-        return [self.new(syntax.Catch, body=[self.call(scope, "required", host)])]
+        elif "unenlisted" in self.features and not self.configuration.auto_enlist:
+            scope = replace(scope, sessions=(), unenlisted=scope.sessions)
+        call = self.call(scope, "required", host)
+        if "lock" in self.traits and host == "function":
+            # With `lock=`, an inner transaction would wait for the outer one's fencing token.
+            is_block = self.chance(0.5) or any(map(has_own_transaction, syntax.walk(call)))
+            call = self.new(syntax.Lock, body=[call]) if is_block else replace(call, has_lock=True)
+        return [self.new(syntax.Catch, body=[call])]
 
     # Parts of several statements.
 
@@ -214,11 +247,12 @@ class Generator:
         is_request = scope.depth == 0
         is_core = not is_request and self.chance(0.15)
         is_bound = is_request and "requires_new" in self.features and self.chance(0.5)
-        has_all = auto_enlist and not (is_core or is_bound) and self.chance(0.3)
+        may_have_all = auto_enlist and not (is_core or is_bound or scope.is_in_stock)
+        has_all = may_have_all and self.chance(0.3)
         is_plain_session = scope.is_active and scope.place == "body" and not is_core
         session = self.new(
             syntax.Open,
-            self.configuration.databases if has_all else db or self.choose_database(),
+            self.configuration.databases if has_all else db or self.choose_database(scope),
             is_core=is_core,
             is_bound=is_bound,
             begins="begin" in self.traits and self.chance(0.7),
@@ -231,6 +265,9 @@ class Generator:
         body = fill(replace(scope, sessions=(*scope.sessions, session), held=held))
         if scope.is_active and not auto_enlist:
             body.insert(0, self.new(syntax.Enlist, via, db))
+        elif scope.is_active and "tenant" in self.traits and self.chance(0.6):  # or else it raises
+            postgres = (each for each in session.dbs if not self.configuration.is_mysql(each))
+            body[:0] = [self.new(syntax.SetTenant, via, each) for each in postgres]
         if not session.begins and self.chance(0.9):
             body.append(self.new(syntax.Commit, via, db))
         return [replace(session, body=tuple(body))]
@@ -239,7 +276,8 @@ class Generator:
         if scope.is_active and propagation in JOINING:
             return self.new(syntax.Call, host, propagation, body=self.block(scope))
         if propagation not in ("required", "requires_new"):
-            body = self.block(Scope(place=scope.place, depth=scope.depth))
+            outside = Scope(place=scope.place, depth=scope.depth, is_in_stock=scope.is_in_stock)
+            body = self.block(outside)
             return self.new(syntax.Call, host, propagation, body=body)
         scope = replace(scope, is_active=True)
         body = self.block(scope, 2 if scope.depth else 3)
@@ -319,16 +357,24 @@ class Generator:
         failure = self.make_failure(scope) if self.chance(0.6) else []
         return [self.new(syntax.Catch, body=self.block(scope, 2) + failure)]
 
-    def make_savepoint(self, scope, fails=False, most=2):
-        def has_savepoints(via, db):
-            return via != CONNECTION or not self.configuration.is_mysql(db)
+    def choose_savepoint(self, scope, db=None):
+        """Return a way to a database that has savepoints and the scope of the block, or None."""
 
-        if not scope.is_active or not (access := self.choose_access(scope, has_savepoints)):
-            return []
+        def accepts(via, chosen):
+            has_savepoints = via != CONNECTION or not self.configuration.is_mysql(chosen)
+            return has_savepoints and db in (None, chosen)
+
+        if not scope.is_active or not (access := self.choose_access(scope, accepts, db)):
+            return None
         held = [access[0]]
         if access[0] == SESSION and not self.configuration.auto_enlist:  # it is the enlisted one
             held += [each.variable for each in scope.sessions]
-        inner = replace(scope, held=(*scope.held, *held))
+        return access, replace(scope, held=(*scope.held, *held))
+
+    def make_savepoint(self, scope, fails=False, most=2):
+        if not (chosen := self.choose_savepoint(scope)):
+            return []
+        access, inner = chosen
         body = [self.write(inner, *access)] if self.chance(0.4) else []
         if most and self.chance(0.3):  # unlike a write, another session's read does not abort
             body += [self.write(inner, *access, how="sql"), *self.make_read(inner)]
@@ -344,15 +390,72 @@ class Generator:
         savepoint = self.make_savepoint(scope, fails=True, most=most)
         return savepoint and [self.new(syntax.Catch, body=savepoint)]
 
+    def make_spanning_savepoint(self, scope):
+        """Return a savepoint, which usually fails, around work that is not on its database."""
+        if not (chosen := self.choose_savepoint(scope)):
+            return []
+        access, inner = chosen
+        inner = replace(inner, depth=inner.depth + 1)
+        (work,) = self.random.choices(list(SPANNED_WORK), list(SPANNED_WORK.values()))
+        if work == "other_database":
+            body = self.make_other_database(inner, access) or self.make_stock_call(inner)
+        else:
+            body = getattr(self, f"make_{work}")(inner)
+        if not body or self.chance(0.6):
+            self.insert_anywhere(body, self.write(inner, *access))
+        if self.chance(0.8):
+            body.append(self.failure(inner, access))
+        return [self.new(syntax.Catch, body=[self.new(syntax.Savepoint, *access, body=body)])]
+
+    def make_other_database(self, scope, enclosing):
+        """Return a read, a write or a savepoint, not on the `enclosing` savepoint's database."""
+        other = self.configuration.databases.replace(enclosing[1], "")
+        if len(other) != 1 or scope.is_in_stock:
+            return []
+        if not (access := self.choose_access(scope, lambda _, chosen: chosen == other, other)):
+            return []
+        kind = self.random.choice(["read", "write", "write", "savepoint", "savepoint"])
+        if kind == "read":
+            return self.make_access(syntax.Read, access)
+        if kind == "write" or not (chosen := self.choose_savepoint(scope, other)):
+            return [self.write(scope, *access)]
+        access, inner = chosen
+        body = [self.write(inner, *access)]
+        if self.chance(0.5):  # only the enclosing savepoint can undo this
+            self.insert_anywhere(body, self.write(inner, *enclosing))
+        if self.chance(0.7):
+            body.append(self.failure(inner, access))
+        return self.catch_sometimes(self.new(syntax.Savepoint, *access, body=body))
+
+    def make_unenlisted(self, scope):
+        """Return the use of a session without `enlist()`, which may read but must not write."""
+        configuration = self.configuration
+        if configuration.auto_enlist or not (configuration.has_engine and scope.is_active):
+            return []
+        if scope.unenlisted and scope.place == "body":
+            return self.use_unenlisted(scope, scope.unenlisted[-1])
+        is_core = self.chance(0.2)
+        db = self.choose_database(scope)
+        session = self.new(syntax.Open, db, is_core=is_core, begins=self.chance(0.2))
+        body = self.use_unenlisted(scope, session)
+        return self.catch_sometimes(replace(session, body=tuple(body)))
+
+    def use_unenlisted(self, scope, session):
+        access = (session.variable, session.dbs[0])
+        nodes = [self.write(scope, *access) if self.chance(0.7) else self.new(syntax.Read, *access)]
+        if not session.begins and self.chance(0.8):
+            nodes.append(self.new(syntax.Commit, *access))
+        return nodes
+
     def make_send(self, scope):
         header = self.random.randrange(len(syntax.HEADERS)) if self.chance(0.3) else 0
-        return [self.new(syntax.Send, header)] if scope.is_active else []
+        return [self.new(syntax.Send, header)] if scope.can_publish else []
 
     def make_enqueue(self, scope):
-        return [self.new(syntax.Enqueue)] if scope.is_active else []
+        return [self.new(syntax.Enqueue)] if scope.can_publish else []
 
     def make_notify(self, scope):
-        return [self.new(syntax.Notify)] if scope.is_active else []
+        return [self.new(syntax.Notify)] if scope.can_publish else []
 
     def make_call(self, scope):
         if not scope.is_active:
@@ -367,17 +470,25 @@ class Generator:
             sessions = (replace(bound[0], is_core=True),)
         elif self.chance(0.2):
             sessions += tuple(each for each in scope.sessions if not each.listens)
-        inner = replace(scope, sessions=sessions, reserved=())
+        inner = replace(scope, sessions=sessions, reserved=(), unenlisted=())
         return self.catch_sometimes(self.call(inner, "requires_new"))
 
     def make_service(self, scope):
         if not scope.is_active or scope.place == "service":
             return []
-        if not self.configuration.can_prepare("a"):
-            return []
-        inner = Scope(is_active=True, place="service", depth=scope.depth)
+        is_in_stock = self.chance(0.4) or not self.configuration.can_prepare("a")
+        inner = Scope(is_active=True, place="service", depth=scope.depth, is_in_stock=is_in_stock)
         body = self.block(inner, 2) + (self.make_failure(inner) if self.chance(0.2) else [])
-        return [self.new(syntax.CallService, self.chance(0.3), body=body)]
+        service = STOCK if is_in_stock else SHOP
+        return [self.new(syntax.CallService, service, self.chance(0.3), body=body)]
+
+    def make_stock_call(self, scope):
+        """Return a call of an endpoint that only writes, or only reads."""
+        if scope.place == "service":
+            return []
+        inner = Scope(is_active=True, place="service", depth=scope.depth, is_in_stock=True)
+        body = self.make_write(inner) if self.chance(0.5) else self.make_read(inner)
+        return [self.new(syntax.CallService, STOCK, body=body)]
 
     def make_tasks(self, scope):
         configuration = self.configuration
@@ -385,7 +496,7 @@ class Generator:
             return []
         if scope.place == "task" and self.chance(0.8):
             return []
-        if configuration.auto_enlist and self.chance(0.3):
+        if (configuration.auto_enlist or configuration.has_connection("a")) and self.chance(0.3):
             return self.make_race(scope)
         if configuration.has_engine and self.chance(0.1 if configuration.auto_enlist else 0.4):
             return self.make_abandoned_task(scope)
@@ -409,11 +520,15 @@ class Generator:
         return self.block(scope, 2)
 
     def make_race(self, scope):
-        """Return two tasks with a session and one step each, since further steps tend to abort."""
+        """Return two tasks with one step each, since further steps tend to abort."""
         separate = Scope(is_active=True, place="task", depth=scope.depth)
-        db = self.choose_database()
+        db = self.choose_database(scope)
         step = self.random.choice([partial(self.make_guarded_savepoint, most=0), self.block])
-        bodies = [self.open_session(separate, fill, db) for fill in (step, self.make_write)]
+        fills = (step, self.make_write)
+        if self.configuration.auto_enlist and self.chance(0.8):
+            bodies = [self.open_session(separate, fill, db) for fill in fills]
+        else:
+            bodies = [fill(separate) for fill in fills]
         tasks = [self.new(syntax.Task, body=body) for body in bodies]
         return [self.new(syntax.Concurrently, self.random.choice(["group", "gather"]), body=tasks)]
 
@@ -443,7 +558,7 @@ class Generator:
             return []  # `session()` is the enlisted one, whose listener would outlive the attempt
         access = self.choose_access(self.callback_scope(scope), lambda via, _: via.startswith("s"))
         body = [self.new(syntax.Write, *access, "add")]
-        return [self.new(syntax.Listener, self.choose_database(), body=body)]
+        return [self.new(syntax.Listener, self.choose_database(scope), body=body)]
 
     def make_after_commit(self, scope):
         if not scope.is_active or scope.place != "body":
@@ -451,7 +566,12 @@ class Generator:
         is_on_commit = self.configuration.is_django and self.chance(0.7)
         inner = Scope(place="callback", depth=MAX_DEPTH - 1)
         body = [self.call(inner, "required")] if self.chance(0.4) else []
-        return [self.new(syntax.AfterCommit, self.choose_database() * is_on_commit, body=body)]
+        db = self.choose_database(scope) if is_on_commit else ""
+        return [self.new(syntax.AfterCommit, db, body=body)]
+
+
+def has_own_transaction(node):
+    return getattr(node, "service", "") == SHOP or isinstance(node, syntax.Call)
 
 
 def generate(seed, configuration):

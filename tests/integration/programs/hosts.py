@@ -6,7 +6,6 @@ import asyncio
 import contextvars
 import io
 import itertools
-import secrets
 import socket
 import socketserver
 import threading
@@ -19,7 +18,7 @@ from aiokafka import AIOKafkaProducer
 
 from syncpoint import NoSuchSaga, Outcome, Sagas
 from syncpoint.coordinator.transaction.context import current
-from syncpoint.http import Services, TransactionMiddleware, WSGITransactionMiddleware
+from syncpoint.http import TransactionMiddleware, WSGITransactionMiddleware
 from syncpoint.kafka import Consumer
 
 from .effects import Circumstance
@@ -174,39 +173,40 @@ class HandlerHost:
 
 
 class ServiceHost:
-    """An HTTP service on loopback, which shares the caller's coordinator and databases.
+    """An HTTP service on loopback, which starts on first use.
 
     Attributes:
-        participant: The `Services` participant, for the coordinator.
         running: The requests that have not yet ended, which can outlast a cancelled caller.
     """
 
-    def __init__(self, is_sync):
+    def __init__(self, is_sync, secret):
         self._is_sync = is_sync
-        self._secret = secrets.token_hex(16)
+        self._secret = secret
         self._socket = socket.create_server(("127.0.0.1", 0))
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._url = f"http://127.0.0.1:{self._socket.getsockname()[1]}"
         self._endpoints = {}
         self._numbers = itertools.count()
         self._client = None
         self._server = None
         self._serving = None
-        self.participant = Services("services", [self._url], secret=self._secret, verify=False)
+        self.url = f"http://127.0.0.1:{self._socket.getsockname()[1]}"
         self.running = set()
 
-    def start(self, coordinator):
-        if self._client is not None:
-            return
+    @property
+    def is_started(self):
+        return self._client is not None
+
+    def start(self, coordinator, services):
+        """Serve with a coordinator, and call through the caller's `Services` participant."""
         options = {"coordinator": coordinator, "secret": self._secret}
         if self._is_sync:
-            self._client = httpx.Client(transport=self.participant.blocking.transport(), timeout=60)
+            self._client = httpx.Client(transport=services.blocking.transport(), timeout=60)
             self._server = ThreadedServer(
                 self._socket, WSGITransactionMiddleware(self._wsgi, **options)
             )
             threading.Thread(target=self._server.serve_forever, daemon=True).start()
         else:
-            self._client = httpx.AsyncClient(transport=self.participant.transport(), timeout=60)
+            self._client = httpx.AsyncClient(transport=services.transport(), timeout=60)
             app = TransactionMiddleware(self._asgi, **options)
             self._server = uvicorn.Server(uvicorn.Config(app, lifespan="off", log_config=None))
             self._serving = asyncio.create_task(self._server.serve([self._socket]))
@@ -215,7 +215,7 @@ class ServiceHost:
         """Post a request that runs the function. Returns the response, or its awaitable."""
         path = f"/{next(self._numbers)}"
         self._endpoints[path] = endpoint
-        return self._client.post(self._url + path)
+        return self._client.post(self.url + path)
 
     async def _asgi(self, scope, receive, send):
         self.running.add(scope["path"])

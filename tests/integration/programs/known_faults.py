@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -13,7 +14,8 @@ from .effects import Circumstance, Disagreement
 
 MAX_PROGRAMS = 5000
 
-_TENANT_CAUSES = {
+_CAUSES = {
+    Circumstance.IN_SERVICE,
     Circumstance.AFTER_EMPTY_COMMIT,
     Circumstance.AFTER_EARLY_ABORT,
     Circumstance.AFTER_OTHER_SAVEPOINT,
@@ -41,7 +43,7 @@ class KnownFault:
 
     def explains(self, disagreement):
         """Return True if a shrunk disagreement has the circumstances of no other fault."""
-        other_causes = _TENANT_CAUSES.difference(self.circumstances)
+        other_causes = _CAUSES.difference(self.circumstances)
         return self.may_explain(disagreement) and not disagreement.circumstances & other_causes
 
 
@@ -75,11 +77,95 @@ def has_enlist_and_tasks(program):
     return has(program, syntax.Enlist, syntax.Task)
 
 
+def has_savepoint_around(program, kind):
+    savepoints = (each for each in syntax.walk(program) if isinstance(each, syntax.Savepoint))
+    return any(isinstance(node, kind) for each in savepoints for node in syntax.walk(each))
+
+
+def has_savepoint_and_two_databases(program):
+    used = {node.db for node in syntax.walk(program) if isinstance(node, syntax.Access)}
+    return used >= {"a", "b"} and has_savepoint_around(program, syntax.Write)
+
+
+def has_tasks(program):
+    return any(isinstance(node, syntax.Task) for node in syntax.walk(program))
+
+
+def has_own_session(program):
+    return has(program, syntax.Open) and not program.configuration.auto_enlist
+
+
+def has_strict_session(program):
+    return has(program, syntax.Open) and program.configuration.auto_enlist
+
+
+def has_tenant(program):
+    return has(program, syntax.SetTenant) and program.configuration.auto_enlist
+
+
+def has_two_service_calls(program):
+    return sum(isinstance(node, syntax.CallService) for node in syntax.walk(program)) > 1
+
+
+def has_lock(program):
+    nodes = syntax.walk(program)
+    return any(isinstance(node, syntax.Lock) or getattr(node, "has_lock", False) for node in nodes)
+
+
+def has_savepoint_around_service(program):
+    return has_savepoint_around(program, syntax.CallService)
+
+
+def has_savepoint_around_saga(program):
+    return has_savepoint_around(program, syntax.Enqueue)
+
+
+def has_savepoint_around_event(program):
+    return has_savepoint_around(program, syntax.Notify)
+
+
 def has_connection_send(program):
     return has(program, syntax.SendThrough)
 
 
 FAULTS = {
+    "write of a session that was not enlisted": KnownFault(
+        "0.9.0", "a session that was not enlisted wrote", (), has_own_session
+    ),
+    "write of a task after the abort": KnownFault(
+        "0.9.0", "extra row", (Circumstance.IN_TASK, Circumstance.LATE), has_tasks
+    ),
+    "return while a task that has written runs": KnownFault(
+        "0.9.0", "committed although a task that had written was still running", (), has_tasks
+    ),
+    "return with unflushed changes": KnownFault(
+        "0.9.0", "committed although a session had unflushed changes", (), has_strict_session
+    ),
+    "tenant of another session": KnownFault("0.9.0", "wrong tenant", (), has_tenant),
+    "savepoint beside another task": KnownFault(
+        "0.9.0", "missing row", (Circumstance.DURING_OTHER_SAVEPOINT,), has_tasks
+    ),
+    "savepoint around another database": KnownFault(
+        "0.9.0", "extra row", (Circumstance.ELSEWHERE,), has_savepoint_and_two_databases
+    ),
+    "savepoint around a called service": KnownFault(
+        "0.9.0",
+        "extra row",
+        (Circumstance.ELSEWHERE, Circumstance.IN_SERVICE),
+        has_savepoint_around_service,
+    ),
+    "savepoint around a saga": KnownFault(
+        "0.9.0", "extra saga", (Circumstance.ELSEWHERE,), has_savepoint_around_saga
+    ),
+    "savepoint around an event": KnownFault(
+        "0.9.0", "extra event", (Circumstance.ELSEWHERE,), has_savepoint_around_event
+    ),
+    "call that misses the rows of an earlier call": KnownFault(
+        "0.9.0",
+        "committed although a call read a table that an earlier call had written",
+        (),
+        has_two_service_calls,
+    ),
     "write that waits behind a savepoint": KnownFault(
         "0.8.0",
         "missing row",
@@ -118,7 +204,7 @@ FAULTS = {
     ),
 }
 
-REPAIRED_IN = {"0.7.0": "0.8.0", "0.8.0": None}
+REPAIRED_IN = {"0.7.0": "0.8.0", "0.8.0": "0.9.0", "0.9.0": None}
 """The release that follows each of those, or None for the current source."""
 
 
@@ -150,3 +236,32 @@ def skip_joined_sends():
 
     send = ConnectionSender.send_blocking
     ConnectionSender.send_blocking = lambda *arguments: current() or send(*arguments)
+
+
+def release_locks_early():
+    """Plant a bug by which a lock is free again before its block begins."""
+    from syncpoint.coordinator.locks.lock import Lock
+
+    acquire = Lock._acquire
+
+    async def acquire_and_release(lock):
+        await acquire(lock)
+        await lock._release()
+
+    Lock._acquire = acquire_and_release
+    Lock._enter = lambda _: None
+
+
+def keep_locks():
+    """Plant a bug by which a lock stays held until it expires."""
+    from syncpoint.coordinator.locks.lock import Lock
+
+    Lock._release = lambda _: asyncio.sleep(0)
+
+
+def abort_after_any_savepoint():
+    """Plant a bug by which even a block that only read elsewhere aborts its transaction."""
+    from syncpoint.coordinator.transaction.savepoints import SavepointLedger
+
+    problem = "a savepoint on a was rolled back"
+    SavepointLedger.find_problem = lambda ledger: problem if ledger.is_used else None

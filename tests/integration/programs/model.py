@@ -1,11 +1,12 @@
 """The model, which follows a running program and works out what must be stored afterwards.
 
-It does not predict refusals: Syncpoint may reject any statement or commit with an error of its own.
-But if a call returns, exactly the work that the manual promises must be stored, and if it raises,
-none. Each statement reports its start and its end, so the model sees retries and the tasks' order.
+Syncpoint may reject any statement or commit with an error of its own, except that the refusals in
+`grounds` need their cause. If a call returns, exactly the work that the manual promises must be
+stored, and if it raises, none. A warning excuses nothing. Each statement reports its start and its
+end, so the model sees retries and the tasks' order.
 
-`frames` has the rules for statements, `calls` those for transactional functions, and `tenants`
-those for settings.
+`frames` has the rules for statements, and `calls` those for transactional functions. `savepoints`,
+`tenants` and `locks` have the others.
 """
 
 from __future__ import annotations
@@ -24,12 +25,21 @@ from .effects import (
     Transaction,
     compare,
 )
+from .grounds import Ground
+from .locks import Hold
+from .tenants import exclude_inherited_tenants
 
 
 class Model:
-    """The records of one run of a program. `run` makes its tags differ from those of other runs."""
+    """The records of one run of a program.
 
-    def __init__(self, program, run):
+    Args:
+        run: A number that makes its tags differ from those of other runs.
+        start_next_holder: Called with each `Hold`, while the program has that lock.
+    """
+
+    def __init__(self, program, run, start_next_holder):
+        self._start_next_holder = start_next_holder
         self.configuration = program.configuration
         self.nodes = {node.number: node for node in syntax.walk(program)}
         self._has_tasks = any(isinstance(each, syntax.Task) for each in self.nodes.values())
@@ -39,6 +49,9 @@ class Model:
         self.effects = []
         self.settings = []
         self.transactions = []
+        self.savepoints = []
+        self.holds = []
+        self.grounds = set()
         self.outside = Transaction(committed=True)
         self.provided = {}
         self.errors = []
@@ -48,6 +61,11 @@ class Model:
 
     def disagree(self, kind, detail="", circumstances=()):
         self.disagreements.append(Disagreement(kind, frozenset(circumstances), detail))
+
+    def add_hold(self, name):
+        self.holds.append(Hold(name))
+        self._start_next_holder(self.holds[-1])
+        return self.holds[-1]
 
     def note_error(self, node, frame, raised):
         """Record an exception at the first statement that it leaves."""
@@ -100,4 +118,26 @@ class Model:
                 # SQLAlchemy closes the shared connection under the other tasks' statements.
                 while transaction.driver_errors:
                     self.disagreements.remove(transaction.driver_errors.pop())
+        if self.configuration.auto_enlist:
+            exclude_inherited_tenants(self.effects, self.settings)
+        for hold in self.holds:
+            for effect in hold.list_missed(self.effects):
+                self.disagree("a lock's next holder missed a commit", f"it missed {effect.tag}")
+        for ground in self._list_missing_grounds():
+            self.disagree(f"needless refusal: {ground}")
         return compare(self.effects, stored) + self.disagreements
+
+    def _list_missing_grounds(self):
+        """Return the grounds that Syncpoint's errors claim, but that the program has not given."""
+        given = set(self.grounds)
+        # Judged only now, since an enclosing savepoint may have undone the rest.
+        if any(each.is_revoked and not each.is_undone for each in self.effects):
+            given.add(Ground.SAVEPOINT)
+        calls = [each for each in self.transactions if each.real is None]
+        writers = {effect.frame.transaction for effect in self.effects}.intersection(calls)
+        if any(each.has_read and writers - {each} for each in calls):
+            given.add(Ground.EARLIER_CALL)
+        return [each for each in self.list_claimed_grounds() if each not in given]
+
+    def list_claimed_grounds(self):
+        return [ground for ground in Ground if any(map(ground.is_claimed_by, self.errors))]

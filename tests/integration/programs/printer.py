@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 
 from . import syntax
-from .syntax import CONNECTION, ORM, PROVIDED, SESSION
+from .syntax import CONNECTION, ORM, PROVIDED, SESSION, STOCK
 
 TASK_RUNNERS = {"group": "run_in_task_group", "gather": "gather", "start": "start_tasks"}
 
@@ -42,6 +42,7 @@ class Printer:
         has_tasks = any(isinstance(node, syntax.Task) for node in syntax.walk(program))
         self.takes_turns = traced and has_tasks
         self.is_in_listener = False
+        self.coordinator = "coordinator"
 
     def block(self, nodes):
         return [line for node in nodes for line in self.statement(node)] or ["pass"]
@@ -132,9 +133,10 @@ class Printer:
             case syntax.Call():
                 return self.call(node)
             case syntax.CallService():
-                check = "" if node.ignores_status else ".raise_for_status()"
-                endpoint = indent(f"async def endpoint{number}():", self.body_in_one_turn(node))
-                return [*endpoint, f"(await call_service(endpoint{number})){check}"]
+                return self.call_service(node)
+            case syntax.Lock():
+                lock = f"coordinator.blocking.lock({self.tag(node)}, ttl=TTL)"
+                return indent(f"async with {lock}:", self.body(node))
             case syntax.Concurrently():
                 return self.run_tasks(node)
             case syntax.Task():
@@ -233,10 +235,22 @@ class Printer:
             options.append("attempts=3")
         if node.has_key:
             options.append(f"idempotency_key=lambda: {self.tag(node)}, record_result=True")
+        if node.has_lock:
+            options.append(f"lock=lambda: {self.tag(node)}")
         lines = [f"await call_with_retries({name})" if node.retry == "loop" else f"await {name}()"]
         if node.has_key and node.is_repeated:
             lines = [*indent("with suppress(Exception):", lines), *lines]
-        return [f"@coordinator.transactional({', '.join(options)})", *function, *lines]
+        return [f"@{self.coordinator}.transactional({', '.join(options)})", *function, *lines]
+
+    def call_service(self, node):
+        name = f"endpoint{node.number}"
+        caller = self.coordinator
+        if node.service == STOCK:
+            self.coordinator = "stock_coordinator"
+        endpoint = indent(f"async def {name}():", self.body_in_one_turn(node))
+        self.coordinator = caller
+        check = "" if node.ignores_status else ".raise_for_status()"
+        return [*endpoint, f"(await call_{node.service}({name})){check}"]
 
     def run_tasks(self, node):
         names = ", ".join(f"task{task.number}" for task in node.body)

@@ -32,10 +32,10 @@ class Servers(ExitStack):
 
     @contextmanager
     def lend(self, configuration):
-        """Yield the URLs of new databases `a`, `b` and `log`, and `brokers` with a `topic`."""
+        """Yield the URLs of new databases, also for the `log`, and `brokers` with a `topic`."""
         with ExitStack() as databases:
             addresses = {}
-            for db in configuration.databases:
+            for db in configuration.all_databases:
                 if configuration.is_mysql(db):
                     database = self._lend_mysql_database()
                 else:

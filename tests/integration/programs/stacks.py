@@ -16,6 +16,7 @@ from syncpoint.django import participant
 from syncpoint.mysql import MySQL
 from syncpoint.postgres import PostgreSQL
 
+from .configuration import STOCK_DB
 from .printer import django_alias
 
 POOL_SIZE = 20
@@ -39,14 +40,15 @@ def set_up_stack(configuration, urls):
         "listen": listen,
     }
     engines = []
-    for db in configuration.databases:
+    for db in configuration.all_databases:
         item, account = _define_mapped_classes(db)
         names |= {item.__name__: item, account.__name__: account}
         names[f"ON_{db.upper()}"] = {"mapper": item}
         source = urls[db]
         if configuration.has_engine:
             source = names[f"engine_{db}"] = _create_engine(configuration, db, urls[db])
-            names["BINDS"] |= {item: source, account: source}
+            if db != STOCK_DB:
+                names["BINDS"] |= {item: source, account: source}
             engines.append(source)
         kind = MySQL if configuration.is_mysql(db) else PostgreSQL
         names[db] = kind(db, source, auto_enlist=configuration.auto_enlist)
@@ -85,7 +87,7 @@ def _set_up_django(configuration, urls):
     """Configure Django, which is possible only once in a process."""
     pymysql.install_as_MySQLdb()
     aliases = {}
-    for db in configuration.databases:
+    for db in configuration.all_databases:
         parts = urlsplit(urls[db])
         aliases[django_alias(db)] = {
             "ENGINE": f"django.db.backends.{parts.scheme}",
@@ -98,7 +100,7 @@ def _set_up_django(configuration, urls):
         }
     settings.configure(DATABASES=aliases)
     django.setup()
-    names = {db: participant(django_alias(db), name=db) for db in configuration.databases}
+    names = {db: participant(django_alias(db), name=db) for db in configuration.all_databases}
     names |= {
         "connections": connections,
         "atomic": transaction.atomic,
@@ -112,5 +114,5 @@ def _set_up_django(configuration, urls):
             column: models.TextField(),
         }
         model = type(table.title(), (models.Model,), attributes)
-        names |= {f"{table.title()}{db.upper()}": model for db in configuration.databases}
+        names |= {f"{table.title()}{db.upper()}": model for db in configuration.all_databases}
     return names

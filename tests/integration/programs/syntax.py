@@ -15,6 +15,9 @@ ORM = "orm"
 PROVIDED = (CONNECTION, SESSION, ORM)
 """The ways to a database that need no variable: `connection()`, `session()` and Django's ORM."""
 
+SHOP = "shop"
+STOCK = "stock"
+
 HEADERS = (b"plain", b"it's", b"50% \\n", "é".encode(), b"\x00\xff")
 
 statement = dataclass(frozen=True, repr=False)
@@ -173,6 +176,7 @@ class Call(Node):
         retry: Empty, `attempts`, or the application's own `loop`.
         has_key: True if it has an idempotency key.
         is_repeated: True if it is called a second time, with the same key.
+        has_lock: True if it has the option `lock`.
     """
 
     host: str = "function"
@@ -180,14 +184,27 @@ class Call(Node):
     retry: str = ""
     has_key: bool = False
     is_repeated: bool = False
+    has_lock: bool = False
     body: tuple = ()
 
 
 @statement
 class CallService(Node):
-    """Run the body in an HTTP endpoint that joins the transaction."""
+    """Run the body in an HTTP endpoint that joins the transaction.
 
+    Attributes:
+        service: `STOCK` has its own coordinator and database, and `SHOP` those of the caller.
+    """
+
+    service: str
     ignores_status: bool = False
+    body: tuple = ()
+
+
+@statement
+class Lock(Node):
+    """A block of `coordinator.lock()`."""
+
     body: tuple = ()
 
 

@@ -2,7 +2,8 @@
 
 A session's SET LOCAL from before the call is in effect for each of its statements, until the
 outermost call ends. So is one from the session's current transaction, whatever other sessions set.
-Work without settings of its own gets those of others. See "Tenant settings" in the reference.
+The work of `connection()` and `session()` gets the settings of others, but that of an own session
+must raise instead. See "Tenant settings" in the reference.
 """
 
 from __future__ import annotations
@@ -49,6 +50,20 @@ def list_allowed_tenants(settings, transaction, handle, db):
     ended = (each for each in settings if each.transaction.has_ended and each.transaction.committed)
     left = {each.tenant for each in ended if each.handle in lasting}
     return left | _list_current_tenants(current, owner)
+
+
+def exclude_inherited_tenants(effects, settings):
+    """Forbid each row of an own session the tenants that other sessions have selected."""
+    for effect in effects:
+        if effect.kind == "row" and effect.details and effect.frame.is_active:
+            own = {each.tenant for each in settings if not is_foreign(each, effect.handle)}
+            effect.details &= own | {NO_TENANT}
+
+
+def is_foreign(setting, handle):
+    """Return True if an own session or connection must not inherit a setting."""
+    is_other = (setting.handle.owner or setting.handle) is not (handle.owner or handle)
+    return handle.is_own and setting.handle.is_sqlalchemy and is_other
 
 
 def _list_current_tenants(settings, owner):

@@ -13,28 +13,46 @@ from tests.support.tools import ROOT
 
 from . import syntax
 from .campaign import Campaign, plan_jobs, plan_replay
-from .configuration import BLOCK, ROTATION, configure
+from .configuration import BLOCK, ROTATION, STOCK_DB, Configuration, configure
 from .grammar import generate
+from .grounds import Ground
 from .known_faults import (
     FAULTS,
     MAX_PROGRAMS,
     REPAIRED_IN,
+    abort_after_any_savepoint,
     has_connection_send,
+    has_lock,
+    has_savepoint_and_two_databases,
+    has_savepoint_around_event,
+    has_savepoint_around_saga,
+    has_savepoint_around_service,
+    keep_locks,
+    release_locks_early,
     reuse_session_connection,
     skip_before_commit_callbacks,
     skip_joined_sends,
 )
 from .printer import print_program
 from .servers import Servers
+from .syntax import CONNECTION, STOCK
 
 SAMPLE_SIZE = 30
 """The number of seeds from each block of the sample."""
-SAMPLE_BLOCKS = (0, 1, 3, 4, 5, 6, 8, 11, 21)
+SAMPLE_BLOCKS = (0, 1, 3, 5, 6, 8, 11, 21, 42)
 MYSQL_BLOCKS = (16, 30)
 PLANTED_SEEDS = range(600, 608)
-PLANTED_SEND_SEEDS = range(100, 200)
+PLANTED_LOCK_SEEDS = range(600, 700)
 LONG_PROGRAMS = 20_000
 LONG_BATCH = 400
+
+WRITES_ON_BOTH = (syntax.Write(6, CONNECTION, "a"), syntax.Write(7, CONNECTION, "b"))
+HARMLESS_WORK = {
+    "read elsewhere": syntax.Read(5, CONNECTION, "b"),
+    "read-only call": syntax.CallService(5, STOCK, body=(syntax.Read(6, CONNECTION, STOCK_DB),)),
+    "all rolled back": syntax.Savepoint(5, CONNECTION, "b", (*WRITES_ON_BOTH, syntax.Raise(8))),
+}
+"""Statements that leave nothing behind when a savepoint on `a` around them is rolled back."""
 
 
 @pytest.fixture(scope="module")
@@ -96,6 +114,32 @@ def test_sample_has_every_stack_and_statement():
     assert kinds == set(classes) - {syntax.Access}
 
 
+@pytest.mark.parametrize(
+    "has_feature",
+    [
+        has_lock,
+        has_savepoint_and_two_databases,
+        has_savepoint_around_event,
+        has_savepoint_around_saga,
+        has_savepoint_around_service,
+    ],
+)
+def test_feature_occurs_in_many_programs(has_feature):
+    seeds = range(0, LONG_PROGRAMS, 50)
+    assert sum(has_feature(generate(seed, configure(seed))) for seed in seeds) > len(seeds) / 100
+
+
+@pytest.mark.long
+def test_each_ground_matches_a_refusal(campaign):
+    """A ground whose message has changed would accept every refusal."""
+    for job in plan_jobs(range(MAX_PROGRAMS)):
+        counts = campaign.run([job]).counts
+        missing = [ground for ground in Ground if not counts[f"refusals for: {ground}"]]
+        if not missing:
+            return
+    pytest.fail(f"no refusal matches {missing}")
+
+
 def test_deep_program_compiles():
     body = (syntax.Write(0, syntax.SESSION, "a"),)
     for number in range(1, 16):
@@ -111,15 +155,40 @@ def test_lost_flush_is_found_and_shrunk(campaign):
 
 
 @pytest.mark.parametrize(
-    ("bug", "kind"),
+    ("bug", "seeds", "kind"),
     [
-        (reuse_session_connection, "extra plain record"),
-        (skip_joined_sends, "missing joined record"),
+        (reuse_session_connection, range(50), "extra plain record"),
+        (skip_joined_sends, range(100, 200), "missing joined record"),
     ],
 )
-def test_fault_of_a_connection_send_is_found(campaign, bug, kind):
-    jobs = plan_jobs(PLANTED_SEND_SEEDS, planted_bug=bug, selects=has_connection_send)
+def test_fault_of_a_connection_send_is_found(campaign, bug, seeds, kind):
+    jobs = plan_jobs(seeds, planted_bug=bug, selects=has_connection_send)
     assert kind in {each.disagreement.kind for each in campaign.run(jobs).findings}
+
+
+@pytest.mark.long
+def test_early_release_of_a_lock_is_found(campaign):
+    jobs = plan_jobs(PLANTED_LOCK_SEEDS, planted_bug=release_locks_early, selects=has_lock)
+    kinds = {each.disagreement.kind for each in campaign.run(jobs).findings}
+    assert "a lock's next holder missed a commit" in kinds
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("holder", [syntax.Lock(1), syntax.Call(1, has_lock=True)], ids=repr)
+def test_lock_that_is_not_released_is_found(campaign, holder):
+    jobs = plan_replay(syntax.Program(configure(0), (holder,)), planted_bug=keep_locks)
+    assert [each.disagreement.kind for each in campaign.run(jobs).findings] == ["leak of a lock"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", HARMLESS_WORK)
+def test_needless_abort_after_a_savepoint_is_found(campaign, name):
+    savepoint = syntax.Savepoint(3, CONNECTION, "a", (HARMLESS_WORK[name], syntax.Raise(4)))
+    call = syntax.Call(1, body=(syntax.Catch(2, (savepoint,)),))
+    program = syntax.Program(Configuration("psycopg", "two"), (call,))
+    assert not campaign.run(plan_replay(program)).findings
+    (finding,) = campaign.run(plan_replay(program, planted_bug=abort_after_any_savepoint)).findings
+    assert finding.disagreement.kind == "needless refusal: savepoint"
 
 
 def search(servers, fault):
@@ -143,7 +212,7 @@ def test_fault_of_a_release_is_found(servers, name):
     ):
         for finding in findings:
             repaired.clear()
-            if not repaired.run(plan_replay(finding.program)).findings:
+            if not repaired.run(plan_replay(finding.program, is_wanted=fault.may_explain)).findings:
                 print(f"{name}: found after {finding.seed + 1} programs\n{finding.source}")
                 return
     pytest.fail(f"not found in {MAX_PROGRAMS} programs")

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import importlib
+import itertools
 import os
 import pickle
 import sys
@@ -63,11 +64,9 @@ async def run_job(job):
             if job.program:
                 report.details = describe(verdict) + list_tracebacks(verdict)
             is_spoiled = verdict.spoils_world
-            for disagreement in verdict.disagreements[:1]:
+            for disagreement in itertools.islice(filter(job.is_wanted, verdict.disagreements), 1):
                 if same := next((each for each in known if each.covers(disagreement)), None):
                     report.repeats[same] += 1
-                    continue
-                if not job.is_wanted(disagreement):
                     continue
                 reduction = Reduction(world, program, verdict, disagreement, job.is_wanted)
                 if not (job.program or is_spoiled):
@@ -120,6 +119,14 @@ def count_results(report, verdict):
             report.counts[f"{effect.kind}s {'stored' if expected else 'discarded'}"] += 1
         else:
             report.undecided[expected] += 1
+    for savepoint in model.savepoints:
+        outcome = "committed" if savepoint.opener.transaction.is_stored else "aborted"
+        for content in savepoint.contents if savepoint.is_rolled_back else ():
+            report.counts[f"savepoints rolled back around {content}, then {outcome}"] += 1
+    for hold in model.holds:
+        outcome = "a commit" if any(each.is_stored for each in hold.transactions) else "an abort"
+        report.counts[f"locks taken over after {outcome}"] += 1
+    report.counts.update(f"refusals for: {each}" for each in model.list_claimed_grounds())
     refusals = (each for each in model.errors if errors.is_refusal(each))
     report.refusals.update(
         {errors.summarize(each) for each in refusals if not errors.is_planned(each)}

@@ -10,6 +10,7 @@ import contextvars
 import gc
 import itertools
 import logging
+import secrets
 import warnings
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
@@ -21,6 +22,7 @@ import syncpoint
 from syncpoint import Coordinator, Outcome, Settings, TransactionAborted
 from syncpoint.coordinator.transaction import retries
 from syncpoint.coordinator.transaction.context import current
+from syncpoint.http import Services
 from syncpoint.kafka import Kafka
 from syncpoint.schema import schema_statements
 from tests.support.closed_port import CLOSED_ADDRESS
@@ -29,15 +31,18 @@ from tests.support.tools import ROOT
 from tests.support.waiting import until
 
 from . import syntax
+from .configuration import STOCK_DB
 from .databases import ACCOUNTS, MySQLTables, PostgresTables
 from .effects import Disagreement
 from .errors import Planned
 from .frames import Frame
 from .hosts import HandlerHost, SagaHost, ServiceHost
+from .locks import TTL, NextHolders
 from .model import Model
 from .printer import print_program
 from .schedule import TaskSchedule, ThreadSchedule
 from .stacks import set_up_stack
+from .syntax import SHOP, STOCK
 
 TIMEOUT = 60.0
 LEAK_SECONDS = 20.0
@@ -93,32 +98,35 @@ class World:
         self.configuration = configuration
         self._runs = itertools.count(1)
         self._request_thread = ThreadPoolExecutor(1)
-        self._tables = [
-            (MySQLTables if configuration.is_mysql(db) else PostgresTables)(db, addresses[db])
+        self._addresses = addresses
+        self._tables = {
+            db: (MySQLTables if configuration.is_mysql(db) else PostgresTables)(db, addresses[db])
             for db in configuration.databases
-        ]
+        }
         self._names, self._engines = set_up_stack(configuration, addresses)
         brokers = addresses.get("brokers", CLOSED_ADDRESS)
         ordered = {"ordered": True} if configuration.ordered else {}
         events = Kafka("events", brokers, mode="outbox", outbox=self._names["a"], **ordered)
-        self._service = ServiceHost(configuration.is_sync)
+        secret = secrets.token_hex(16)
+        self._hosts = {name: ServiceHost(configuration.is_sync, secret) for name in (SHOP, STOCK)}
+        urls = [host.url for host in self._hosts.values()]
+        self._services = Services("services", urls, secret=secret, verify=False)
         databases = [self._names[db] for db in configuration.databases]
-        self.coordinator = Coordinator(
-            addresses["log"],
-            cluster="shop",
-            participants=[*databases, events, self._service.participant],
-            settings=Settings(**SETTINGS),
-        )
+        self._coordinators = []
+        self.coordinator = self._add_coordinator([*databases, events, self._services])
+        self._next_holders = NextHolders(self.coordinator, self._list_tags)
         outbox = schema_statements(self.coordinator, participants=["events"], log=False)
-        self._tables[0].add_outbox(outbox)
+        self._tables["a"].add_outbox(outbox)
         self._sagas = SagaHost(self.coordinator, configuration.is_sync)
         self._names |= {
             "INSERT": "INSERT INTO item (tag) VALUES ('{}')",
             "TOMORROW": timedelta(days=1),
+            "TTL": TTL,
             "Outcome": Outcome,
             "Planned": Planned,
             "TransactionAborted": TransactionAborted,
-            "call_service": self._service.call_service,
+            "call_shop": self._hosts[SHOP].call_service,
+            "call_stock": self._hosts[STOCK].call_service,
             "call_with_retries": retry_blocking if configuration.is_sync else retry,
             "coordinator": self.coordinator,
             "current": current,
@@ -141,8 +149,11 @@ class World:
 
     async def check(self, program):
         """Run a program, and return its `Verdict`."""
-        model = Model(program, next(self._runs))
+        model = Model(program, next(self._runs), self._next_holders.start)
         kinds = {type(node) for node in model.nodes.values()}
+        services = {getattr(node, "service", None) for node in model.nodes.values()} - {None}
+        for name in services:
+            await self._start_service(name)
         schedule = (ThreadSchedule if self.configuration.is_sync else TaskSchedule)(program)
         tags = []
         names = self._names | {
@@ -154,22 +165,49 @@ class World:
             "take_turn": schedule.take_turn,
         }
         exec(compile(print_program(program, traced=True), "<program>", "exec"), names)
-        if syntax.CallService in kinds:
-            self._service.start(self.coordinator)
         if syntax.Notify in kinds:
             inbox = await self._sagas.inbox.with_id(names["INBOX"]).start()
 
         if not await self._run(names["request"], Frame(model, model.outside), schedule):
             return Verdict(model, [], [Disagreement("the program hangs")], spoils_world=True)
+        if not await self._next_holders.finish(LEAK_SECONDS):
+            return Verdict(model, [], [Disagreement("leak of a lock")], spoils_world=True)
 
         if syntax.Notify in kinds:
             tags += await self._sagas.close_inbox(inbox)
         tags += await self._sagas.list_enqueued(e for e in model.effects if e.kind == "saga")
-        stored, leaks = await self._collect()
+        stored, leaks = await self._collect(STOCK in services)
         stored += [(tag, "", "") for tag in tags]
         gc.collect(0)
         leaked = [Disagreement(f"leak of {leak.partition(':')[0]}") for leak in leaks]
         return Verdict(model, stored, leaked + model.compare(stored), spoils_world=bool(leaks))
+
+    def _add_coordinator(self, participants):
+        coordinator = Coordinator(
+            self._addresses["log"],
+            cluster="shop",
+            participants=participants,
+            settings=Settings(**SETTINGS),
+        )
+        for db, tables in self._tables.items():
+            if self._names[db] in participants and not self.configuration.is_mysql(db):
+                tables.add_fence(schema_statements(coordinator, participants=[db]))
+        self._coordinators.append(coordinator)
+        return coordinator
+
+    async def _start_service(self, name):
+        if self._hosts[name].is_started:
+            return
+        coordinator = self.coordinator
+        if name == STOCK:
+            self._tables[STOCK_DB] = PostgresTables(STOCK_DB, self._addresses[STOCK_DB])
+            coordinator = self._add_coordinator([self._names[STOCK_DB]])
+            await coordinator.open()
+            self._names["stock_coordinator"] = coordinator
+        self._hosts[name].start(coordinator, self._services)
+
+    def _list_tags(self):
+        return [tag for tables in self._tables.values() for tag in tables.list_tags()]
 
     async def _run(self, request, frame, schedule):
         """Run a request and all its tasks. Return False if they do not end."""
@@ -189,16 +227,19 @@ class World:
             schedule.release_all()
         return False
 
-    async def _collect(self):
+    async def _collect(self, calls_stock):
         """Return the stored rows and records once nothing is held, or else with the leaks."""
         stored = []
         leaks = []
+        used = [tables for db, tables in self._tables.items() if calls_stock or db != STOCK_DB]
 
         def is_released():
-            leaks[:] = list_held(self.coordinator) if IS_CURRENT_SOURCE else []
-            leaks.extend("a running request" for _ in self._service.running)
+            leaks.clear()
+            for coordinator in self._coordinators if IS_CURRENT_SOURCE else ():
+                leaks.extend(list_held(coordinator))
+            leaks.extend("a running request" for host in self._hosts.values() if host.running)
             leaks.extend("a pooled connection" for each in self._engines if each.pool.checkedout())
-            for tables in () if leaks else self._tables:
+            for tables in () if leaks else used:
                 items, held = tables.collect()
                 stored.extend(items)
                 leaks.extend(held)
