@@ -1,14 +1,12 @@
-"""A relay of 0.9.0 runs beside a current one."""
+"""A relay of 0.9.0 and a current one take over from each other."""
 
 from __future__ import annotations
-
-import asyncio
 
 import psycopg
 import pytest
 
 from syncpoint.kafka import Relay
-from tests.released import versions
+from tests.released.processes import Process
 from tests.support.participants.kafka.outbox import (
     Shop,
     check_exactly_once,
@@ -17,7 +15,6 @@ from tests.support.participants.kafka.outbox import (
     until_published,
 )
 from tests.support.servers.postgres import new_log
-from tests.support.waiting import PATIENCE
 
 RELAY = """
 import asyncio, sys
@@ -30,13 +27,8 @@ ledger = PostgreSQL("ledger", database)
 events = Kafka("events", servers, mode="outbox", outbox=ledger)
 
 async def main():
-    rounds = asyncio.Queue()
     async with Coordinator(log, cluster="shop", participants=[ledger, events]) as shop:
-        task = asyncio.create_task(Relay(shop, events, progress=rounds.put_nowait).run())
-        for _ in range(10):
-            await rounds.get()
-        task.cancel()
-        await asyncio.wait([task])
+        await Relay(shop, events).run()
 
 asyncio.run(main())
 """
@@ -59,16 +51,18 @@ async def test_relays_of_two_releases_publish_once_and_in_order(
                 await shop.events.send(topic, b"%d" % len(sent), b"key", connection=connection)
                 sent.append(("key", len(sent)))
 
-    async with (
-        asyncio.timeout(PATIENCE),
-        shop.coordinator,
-        running_relay(Relay(shop.coordinator, shop.events)),
-        await psycopg.AsyncConnection.connect(database) as connection,
-    ):
-        old = asyncio.create_task(asyncio.to_thread(versions.run, v0_9_0, *program, cwd=tmp_path))
-        while not old.done():
+    async def publish(connection):
+        for _ in range(5):
             await send(connection, 20)
-        await old
-        await send(connection, 2000)
         await until_published(database)
+
+    async with shop.coordinator, await psycopg.AsyncConnection.connect(database) as connection:
+        with Process(v0_9_0, *program, cwd=tmp_path, variables={}):
+            await publish(connection)
+            async with running_relay(Relay(shop.coordinator, shop.events)):
+                await publish(connection)
+            await publish(connection)
+            await send(connection, 2000)
+        async with running_relay(Relay(shop.coordinator, shop.events)):
+            await publish(connection)
     await check_exactly_once(shop.servers, topic, sent)

@@ -38,13 +38,14 @@ def test_shared_tokens_and_audit_lines_include_those_of_0_2_0(
     run(v0_2_0, "-c", create, log_url, cwd=tmp_path)
     token = run_new("one", log_url, "token", "create", "ann", "--role", "operator").strip()
     run_new("two", log_url, "recover", "--token", token)
-    run_new("one", log_url, "recover")
     moved = f"sqlite:///{tmp_path}/moved.db"
-    run_new("one", log_url, "log", "copy", log_url, moved)
+    assert main(["log", "copy", log_url, moved]) == 0
+    capsys.readouterr()
 
     tokens = json.loads(run_new("three", moved, "token", "list", "--json"))
     assert [token["name"] for token in tokens] == ["old", "ann"]
     lines = json.loads(run_new("three", moved, "audit", "list", "--json"))
-    assert [line["action"] for line in lines] == ["recover"] * 2 + ["create token"] * 4
-    assert lines[0]["by"] == "ann"
+    actions = ["copy-log"] * 2 + ["recover"] * 2 + ["create token"] * 4
+    assert [line["action"] for line in lines] == actions
+    assert lines[2]["by"] == "ann"
     run_new("one", moved, "audit", "verify")
