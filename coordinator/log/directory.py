@@ -40,12 +40,14 @@ class Resource(msgspec.Struct):
         key: Empty once another resource has replaced this one.
         services: The explicitly named services that use it.
         members: The members that have used it, oldest first.
+        originals: The identities of the resources that it was restored from, if any.
     """
 
     identity: str
     key: str = ""
     services: list[str] = []
     members: list[MemberId] = []
+    originals: list[str] | msgspec.UnsetType = msgspec.UNSET
 
 
 class DirectoryEntry:
@@ -118,6 +120,7 @@ class DirectoryEntry:
             copy.key = original.key or copy.key
             copy.services = sorted({*original.services, *copy.services})
             copy.members = original.members + copy.members
+            copy.originals = [*(original.originals or ()), old]
 
     async def store(self, log: Log) -> bool:
         """Write the entry. Return False if another process has changed it since it was read."""

@@ -17,6 +17,7 @@ from syncpoint import (
 )
 from syncpoint.coordinator.engine.participants import LeftOutParticipant
 from syncpoint.coordinator.log.base import KEY_SPACE, ReadResult
+from syncpoint.coordinator.log.directory import read_entry
 from syncpoint.coordinator.model import Claim, id_floor, id_time_ms
 from syncpoint.coordinator.transaction import contents
 from syncpoint.participants.kafka.outbox.table import TABLE
@@ -141,6 +142,18 @@ async def test_origin_outlasts_record(start, monkeypatch, has_origin, error):
     assert await log.forget(10) == 1
     with pytest.raises(error):
         await run_block(shipping)
+
+
+async def test_key_is_repeat_in_restored_copy_of_database(start):
+    original = await start("main.py db=a")
+    await commit(original)
+    log = original.engine().log
+    for old, new in "ab", "bc":
+        entry = await read_entry(log, "db")
+        entry.change_identity(f"database:{old}", f"database:{new}")  # as `log restored` does
+        assert await entry.store(log)
+    with pytest.raises(AlreadyDecided):
+        await run_block(await start("main.py db=c"))
 
 
 async def test_conflict_names_the_fix_also_in_rolled_back_test(start):
