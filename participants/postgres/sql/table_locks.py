@@ -19,19 +19,29 @@ SELECT json_agg(json_build_array(
     mode = 'RowExclusiveLock',
     (pg_identify_object('pg_catalog.pg_class'::regclass, root, 0)).identity
 ))::text
-FROM held AS own
+FROM held
 WHERE (SELECT relkind FROM pg_catalog.pg_class WHERE oid = relation) = 'r' AND ({}))"""
 
 _IS_WRITE = "mode = 'RowExclusiveLock'"
 
 # The check of a foreign key takes the same lock as SELECT FOR UPDATE. It is no stale read: it fails
 # on a parent that an earlier call has inserted, and waits for the calls that hold the parent's row.
-_IS_READ = """mode = 'AccessShareLock' OR mode = 'RowShareLock' AND NOT EXISTS (
-    SELECT FROM pg_catalog.pg_constraint, held AS written
-    WHERE contype = 'f' AND written.mode = 'RowExclusiveLock' AND (
-        conrelid IN (written.relation, written.root) AND confrelid IN (own.relation, own.root)
-        OR confrelid IN (written.relation, written.root) AND conrelid IN (own.relation, own.root)
-            AND pg_stat_get_xact_tuples_deleted(written.relation) > 0))"""
+# Writing a child locks its parent, and deleting a parent locks both. The subquery is uncorrelated,
+# so that it runs once, and not for each of hundreds of partitions.
+_IS_READ = """mode = 'AccessShareLock' OR mode = 'RowShareLock' AND root NOT IN (
+    SELECT coalesce(pg_partition_root(checked)::oid, checked)
+    FROM (
+        SELECT confrelid FROM pg_catalog.pg_constraint
+        WHERE contype = 'f'
+            AND conrelid = ANY (ARRAY(SELECT relation FROM held WHERE mode = 'RowExclusiveLock'))
+        UNION
+        SELECT unnest(ARRAY[conrelid, confrelid]) FROM pg_catalog.pg_constraint
+        WHERE contype = 'f'
+            AND conrelid = ANY (ARRAY(SELECT relation FROM held WHERE mode = 'RowShareLock'))
+            AND confrelid = ANY (ARRAY(
+                SELECT relation FROM held
+                WHERE mode = 'RowExclusiveLock' AND pg_stat_get_xact_tuples_deleted(relation) > 0))
+    ) AS keys (checked))"""
 
 WRITES = _LIST_TABLES.format(_IS_WRITE)
 """An expression for `parse`, which lists only the written tables."""

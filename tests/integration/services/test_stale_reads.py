@@ -41,6 +41,8 @@ CREATE TABLE event (id int PRIMARY KEY) PARTITION BY RANGE (id);
 CREATE TABLE event_low PARTITION OF event FOR VALUES FROM (0) TO (10);
 CREATE TABLE event_rest PARTITION OF event DEFAULT;
 CREATE TABLE remark (event int REFERENCES event);
+INSERT INTO customer VALUES (21), (22), (23);
+INSERT INTO event VALUES (31), (32), (33);
 CREATE TABLE audited (id int);
 CREATE FUNCTION tenant.audit() RETURNS trigger LANGUAGE plpgsql AS
     'BEGIN INSERT INTO charge (amount) VALUES (1); RETURN NEW; END';
@@ -61,6 +63,11 @@ STALE = {
         [INSERT],
         ["SELECT * FROM charge FOR UPDATE", "UPDATE customer SET total = 1 WHERE id = 1"],
     ),
+    "locking query of a parent": (
+        "customer",
+        ["INSERT INTO customer VALUES (5)"],
+        ["SELECT * FROM customer FOR UPDATE", "UPDATE customer SET total = 1 WHERE id = 1"],
+    ),
     "subquery": ("charge", [INSERT], [f"UPDATE customer SET total = ({SUM}) WHERE id = 1"]),
     "view": ("charge", [INSERT], ["SELECT * FROM spent"]),
     "trigger": ("charge", ["INSERT INTO audited VALUES (1)"], [SUM]),
@@ -79,6 +86,8 @@ LOOPS = {
         "DELETE FROM charge WHERE customer = 1{n}",
         "DELETE FROM customer WHERE id = 1{n}",
     ],
+    "deleted parent without children": ["DELETE FROM customer WHERE id = 2{n}"],
+    "deleted parent in a partition": ["DELETE FROM event WHERE id = 3{n}"],
     "other table": ["SELECT * FROM customer", INSERT],
     "other schema": ["SELECT * FROM tenant.charge", INSERT],
     "sequence": ["SELECT nextval('charge_id_seq'), last_value FROM charge_id_seq"],
@@ -215,6 +224,24 @@ async def test_stale_read_aborts_and_loops_of_writes_commit(cluster, ledger, rou
                 for n in (1, 2, 3):
                     response = await cluster.call(*(each.format(n=n) for each in statements))
                     response.raise_for_status()
+
+
+async def test_hundreds_of_locked_partitions_do_not_delay_the_vote(service, ledger):
+    query(ledger, "CREATE TABLE item (id int PRIMARY KEY, note int) PARTITION BY LIST (id)")
+    query(ledger, "CREATE TABLE line (id int, item int REFERENCES item) PARTITION BY LIST (id)")
+    for table in ("item", "line"):
+        create = "CREATE TABLE {0}_{1} PARTITION OF {0} FOR VALUES IN ({1})"
+        query(ledger, ";".join(create.format(table, number) for number in range(200)))
+    query(ledger, "ANALYZE")
+    async with service.caller.transaction():
+        await service.call(INSERT)
+        response = await service.call(
+            "UPDATE item SET note = 1",
+            "SELECT FROM line FOR UPDATE",
+            "SET LOCAL statement_timeout = '3s'",
+        )
+        response.raise_for_status()
+    assert await count_charges(ledger) == 1
 
 
 async def test_stale_read_explains_an_error_status(service, ledger):
