@@ -31,7 +31,6 @@ from syncpoint.adapter import (
     Xid,
     _current_reader,
     _reject_left_out,
-    _require_transaction_for_read,
     require_await,
     require_transaction,
 )
@@ -101,7 +100,7 @@ class Memory:
         reader: _MemoryReader | None = _current_reader(self, f"{self._name}.get()", blocking=False)
         if reader is not None:
             return reader.get(key)
-        transaction = _require_transaction_for_read(f"{self._name}.get()", blocking=False)
+        transaction = require_transaction(f"{self._name}.get()", read_only=True)
         return require_await(transaction, f"{self._name}.get()", self._get(transaction, key))
 
     async def _put(self, transaction: Transaction, key: str, value: Any) -> None:
@@ -262,7 +261,7 @@ class BlockingMemory:
         verb = f"{self._memory.name}.blocking.get()"
         if reader := _current_reader(self._memory, verb, blocking=True):
             return reader.values.get(key)
-        transaction = _require_transaction_for_read(verb, blocking=True)
+        transaction = require_transaction(verb, blocking=True, read_only=True)
         return transaction.run(self._memory._get(transaction, key))
 
 

@@ -80,7 +80,6 @@ from syncpoint.coordinator.transaction.adapter_view import (
 from syncpoint.coordinator.transaction.context import (
     current_reader,
     reject_left_out,
-    require_running,
 )
 from syncpoint.coordinator.transaction.remote import get_call_tables
 from syncpoint.coordinator.transaction.stale_reads import ANY_TABLE
@@ -151,5 +150,4 @@ _Connector = Connector
 _current_reader = current_reader
 _get_call_tables = get_call_tables
 _reject_left_out = reject_left_out
-_require_transaction_for_read = require_running
 _run_background_job = run_background_job

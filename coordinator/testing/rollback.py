@@ -9,7 +9,7 @@ from contextvars import ContextVar
 from functools import partial
 
 from ..coordinator import Coordinator
-from ..errors import AlreadyDecided
+from ..errors import AlreadyDecided, TransactionAborted
 from ..log.base import KEY_SPACE
 from ..model import Claim, Outcome, TransactionId
 from ..transaction.fingerprint_codec import CallFingerprint, encode_fingerprint, split_attachment
@@ -19,20 +19,23 @@ from ..transaction.idempotency import ensure_no_key_when_joining
 from ..transaction.key_origin import reject_if_foreign
 from ..transaction.transaction import RunningTransaction, as_running
 
-_joined: ContextVar[JoinedKeys | None] = ContextVar("syncpoint_test_joined", default=None)
+_joined: ContextVar[JoinedCalls | None] = ContextVar("syncpoint_test_joined", default=None)
 """Set within a joined call, where a key is rejected as it is in production."""
 
 
-class JoinedKeys:
+class JoinedCalls:
     """A `JoinObserver` that treats each outermost joined call as a transaction of its own.
 
-    Such a call never commits, so its key is kept in memory for as long as the transaction lasts.
+    Such a call never commits, so its key is kept in memory for as long as the transaction lasts,
+    and its savepoints are checked when it returns.
     """
 
     def __init__(self, transaction: RunningTransaction) -> None:
         self._transaction = transaction
         self._committed: dict[str, bytes] = {}
         self._locks: dict[str, asyncio.Lock] = {}
+        self._has_earlier_problem = False
+        """True if a savepoint of the test itself has not undone its block."""
 
     async def reserve(self, key: str) -> None:
         if _joined.get() is self:
@@ -53,13 +56,24 @@ class JoinedKeys:
             raise
 
     def enter(self, key: str | None, fingerprint: CallFingerprint | None) -> JoinExit:
+        transaction = self._transaction
+        if not transaction.tasks.joined_blocks:
+            self._has_earlier_problem = transaction.savepoints.find_problem() is not None
         outer = _joined.get()
         _joined.set(self)
         return partial(self._exit, outer, key, fingerprint)
 
+    def check_savepoints(self) -> None:
+        """Raise what the commit of the call that has just returned would raise for them."""
+        transaction = self._transaction
+        if not self._has_earlier_problem and (problem := transaction.savepoints.find_problem()):
+            error = TransactionAborted(problem, transaction_id=transaction.id_in_logs)
+            transaction.doom(error)
+            raise error
+
     def _exit(
         self,
-        outer: JoinedKeys | None,
+        outer: JoinedCalls | None,
         key: str | None,
         fingerprint: CallFingerprint | None,
         error: BaseException | None,
@@ -106,7 +120,7 @@ async def rolled_back(
     function differs from one that runs alone:
 
     - Errors that occur only at commit are missed: deferred constraints and triggers, `LISTEN`,
-      temporary tables, serialization failures, and work that a savepoint could not undo.
+      temporary tables and serialization failures.
     - An exception that leaves it aborts the whole transaction, even if the test catches it. No
       further participant can join.
     - Its `timeout` and `attempts` are ignored, and it cannot join if it has `lock=`.
@@ -126,7 +140,7 @@ async def rolled_back(
     longest = _resolve_timeout(coordinator, timeout)
     with suppress(_EndOfTest):
         async with coordinator.transaction(timeout=longest) as transaction:
-            _accept_keys(as_running(transaction))
+            _observe_calls(as_running(transaction))
             yield transaction
             raise _EndOfTest("the test has ended")
 
@@ -149,14 +163,15 @@ def rolled_back_blocking(
     """
     longest = _resolve_timeout(coordinator, timeout)
     with suppress(_EndOfTest), coordinator.blocking.transaction(timeout=longest) as transaction:
-        _accept_keys(as_running(transaction))
+        _observe_calls(as_running(transaction))
         yield transaction
         raise _EndOfTest("the test has ended")
 
 
-def _accept_keys(transaction: RunningTransaction) -> None:
+def _observe_calls(transaction: RunningTransaction) -> None:
     if transaction.hooks.join_observer is None:
-        transaction.hooks.join_observer = JoinedKeys(transaction)
+        observer = transaction.hooks.join_observer = JoinedCalls(transaction)
+        transaction.hooks.after_return.append(observer.check_savepoints)
 
 
 def _resolve_timeout(coordinator: Coordinator, timeout: float | None) -> float:

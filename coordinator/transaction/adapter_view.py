@@ -10,11 +10,15 @@ from typing import Any, Protocol, TypeVar, cast
 from ..errors import TransactionAborted
 from ..model import Outcome, Xid
 from ..participant import Participant
-from .context import required_for_write
+from .context import require_running, required_for_write
 from .transaction import RunningTransaction
 from .unawaited import EnlistmentHandle
 
 _T = TypeVar("_T")
+
+_READ_ONLY_HINT = (
+    ". If it only reads, its adapter must pass read_only=True to require_transaction()"
+)
 
 
 class Transaction(Protocol):
@@ -120,15 +124,18 @@ class Transaction(Protocol):
         """
 
 
-def require_transaction(method: str, *, blocking: bool = False) -> Transaction:
+def require_transaction(
+    method: str, *, blocking: bool = False, read_only: bool = False
+) -> Transaction:
     """Return the transaction that the calling task or thread runs in.
 
-    The call counts as a write, so after an abort that task cannot commit other work on its own,
-    and the transaction aborts if a savepoint around the call is rolled back.
+    By default the call counts as a write, so after an abort that task cannot commit other work on
+    its own, and the transaction aborts if a savepoint around the call is rolled back.
 
     Args:
         method: The method that the application called, such as `stock.put()`, for error messages.
         blocking: True if that method is synchronous.
+        read_only: True if that method changes nothing.
 
     Returns:
         The current transaction. It may already be over.
@@ -137,8 +144,10 @@ def require_transaction(method: str, *, blocking: bool = False) -> Transaction:
         TransactionError: There is no transaction, it was started through the other API, or a
             synchronous method was called on a running event loop.
     """
+    if read_only:
+        return require_running(method, blocking=blocking)
     transaction = required_for_write(method, blocking=blocking)
-    transaction.savepoints.note_work(method)
+    transaction.savepoints.note_work(method, hint=_READ_ONLY_HINT)
     return transaction
 
 

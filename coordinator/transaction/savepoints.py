@@ -85,12 +85,20 @@ class SavepointLedger:
                 for each in self._open[index:]:
                     each.work = {work: None for work in each.work if work.database != database}
 
-    def note_work(self, description: str, database: str | None = None) -> None:
-        """Record work of the calling context, which the savepoints of `database` can undo."""
+    def note_work(self, description: str, database: str | None = None, *, hint: str = "") -> None:
+        """Record work of the calling context, which the savepoints of `database` can undo.
+
+        `hint` is appended to the error if a savepoint cannot undo the work.
+        """
         if self.is_used:
             with self._lock:
                 block, unwanted_by = self._find_block(_innermost.get())
-                self._keep(len(self._open), _Work(description, database, block, unwanted_by))
+                self._keep(len(self._open), _Work(description, database, hint, block, unwanted_by))
+
+    def is_in_block(self) -> bool:
+        """Return True if the calling context belongs to an open or rolled-back block."""
+        with self._lock:
+            return any(self._find_block(_innermost.get()))
 
     def is_unwanted(self, block: Savepoint | None) -> bool:
         """Return True if a result of `get_block` has been rolled back since."""
@@ -126,7 +134,7 @@ class SavepointLedger:
         return (
             f"a savepoint on {work.unwanted_by} was rolled back, but cannot undo "
             f"{work.description} in its block: do that after the block has succeeded, "
-            f"{alternative}or let the exception abort the transaction"
+            f"{alternative}or let the exception abort the transaction{work.hint}"
         )
 
     def _add(self, database: str, name: str | None, *, has_block: bool) -> Savepoint:
@@ -244,6 +252,7 @@ class Savepoint:
 class _Work(NamedTuple):
     description: str
     database: str | None
+    hint: str
     block: Savepoint | None
     """The innermost open block to which it belongs."""
     unwanted_by: str

@@ -33,13 +33,13 @@ from syncpoint.adapter import (
     Xid,
     _current_reader,
     _reject_left_out,
-    _require_transaction_for_read,
     _run_background_job,
     check_name,
     check_pool_size,
     create_handle,
     log_event,
     require_await,
+    require_transaction,
     requires_extra,
     run_in_thread,
 )
@@ -302,7 +302,8 @@ class MySQL:
                 f"{method} was called in a snapshot, which only its own connection can read: use "
                 "connection() or session()"
             )
-        transaction = _require_transaction_for_read(method, blocking=blocking)
+        # The branch reports each statement that writes.
+        transaction = require_transaction(method, blocking=blocking, read_only=True)
         return self._require_open(), transaction
 
     def _find_reader(

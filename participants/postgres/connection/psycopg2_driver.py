@@ -226,7 +226,7 @@ def _derive_watched_cursor(cls: type) -> type:
 
     methods = {name: wrap(name) for name in ("execute", "executemany", "copy_expert")}
     methods["copy_from"] = wrap("copy_from", "COPY FROM STDIN")
-    methods["callproc"] = wrap("callproc", "SELECT function()")
+    methods["callproc"] = wrap("callproc", "CALL procedure()")  # a write, as in Django
     return type(cls.__name__, (cls,), {**methods, "syncpoint_is_watched": True})
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import AsyncIterator, Mapping
 from typing import Any
@@ -46,13 +47,31 @@ async def test_last_resource_decides_for_databases(store: SendingService) -> Non
     assert status == "committed" and store.nothing_is_prepared()
 
 
-async def test_record_of_a_rolled_back_savepoint_aborts(store: SendingService) -> None:
-    with pytest.raises(TransactionAborted, match="cannot undo a send to events"):
-        async with store.coordinator.transaction(timeout=PATIENCE):
-            connection = await store.databases[0].connection()
-            async with connection.transaction(force_rollback=True):
-                await store.events.send(store.topic, b"one")
-    assert await store.sold() == [set()] * 3
+@pytest.mark.parametrize("mode", sorted({MODE, "last_resource"}))
+async def test_record_of_a_rolled_back_savepoint_aborts(
+    broker: Brokers, topic: str, database: str, mode: str
+) -> None:
+    store = SendingService(broker.bootstrap_servers, topic, [database], mode=mode)
+    transactional = store.coordinator.transactional(timeout=PATIENCE)
+
+    @transactional
+    async def send(value: bytes, *, is_undone: bool) -> None:
+        connection = await store.databases[0].connection()
+        async with connection.transaction(force_rollback=is_undone):
+            await store.events.send(topic, value)
+
+    @transactional
+    def send_blocking(value: bytes, *, is_undone: bool) -> None:
+        with store.databases[0].blocking.connection().transaction(force_rollback=is_undone):
+            store.events.blocking.send(topic, value)
+
+    async with store.coordinator:
+        with pytest.raises(TransactionAborted, match="cannot undo a send to events"):
+            await send(b"undone", is_undone=True)
+        with pytest.raises(TransactionAborted, match="cannot undo a send to events"):
+            await asyncio.to_thread(send_blocking, b"undone", is_undone=True)
+        await send(b"kept", is_undone=False)
+    assert await store.sold() == [set(), {"kept"}]
 
 
 async def test_last_resource_as_only_participant(broker: Brokers, topic: str) -> None:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from contextvars import copy_context
+from functools import partial
 
+import psycopg2
 import pytest
 from psycopg.transaction import OutOfOrderTransactionNesting
+from sqlalchemy import func, select
 from sqlalchemy.exc import IntegrityError
 
 from syncpoint import Sagas, TransactionAborted
@@ -297,3 +300,43 @@ async def test_block_may_flush_earlier_changes_and_discard_its_own(app):
 
     await app.run(work)
     assert app.stored == [1, 2, 3]
+
+
+@on("asyncpg", "pymysql")
+@pytest.mark.parametrize("has_written", [False, True])
+async def test_query_in_a_rolled_back_block_aborts_only_if_its_function_wrote(app, has_written):
+    body = "BEGIN IF n > 0 THEN DELETE FROM note; END IF; RETURN n; END"
+    body = f"DETERMINISTIC {body}" if app.is_mysql else f"LANGUAGE plpgsql AS '{body}'"
+    app.query(f"CREATE FUNCTION erase(n int) RETURNS int {body}")
+
+    def work(argument):
+        with app.sessions.begin() as session:
+            if has_written:
+                session.add(Note(id=2 + argument))
+                session.flush()
+            with undone(session.begin_nested()):
+                session.execute(select(func.erase(1)))
+            with undone_on_other(app):
+                session.execute(select(func.erase(argument)))
+
+    try:
+        await app.run(partial(work, 0))
+        with pytest.raises(TransactionAborted, match="cannot undo a write to notes"):
+            await app.run(partial(work, 1))
+    finally:
+        app.query("DROP FUNCTION erase")
+    assert app.stored == ([1, 2] if has_written else [1])
+
+
+@pytest.mark.parametrize("driver", ["psycopg2"])
+async def test_callproc_in_a_rolled_back_block_aborts(app, server):
+    def work():
+        app.notes.blocking.enlist(connection)
+        with undone_on_other(app):
+            connection.cursor().callproc("pg_notify", ["orders", ""])
+
+    with (
+        closing(psycopg2.connect(server)) as connection,
+        pytest.raises(TransactionAborted, match="cannot undo a write to notes"),
+    ):
+        await app.run(work)

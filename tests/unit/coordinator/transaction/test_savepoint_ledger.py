@@ -8,10 +8,12 @@ from contextvars import Context, copy_context
 import pytest
 
 from syncpoint import Coordinator, TransactionAborted
+from syncpoint.adapter import require_transaction
 from syncpoint.coordinator.transaction.savepoints import Savepoint, SavepointLedger
 from syncpoint.coordinator.transaction.transaction import as_running
 from syncpoint.participants.memory import Memory
 from syncpoint.participants.orm.savepoint_statements import note_sql
+from syncpoint.testing import rolled_back, rolled_back_blocking
 
 WRITE = "DELETE FROM note"
 
@@ -130,3 +132,59 @@ async def test_other_participant_may_only_read_in_a_rolled_back_block(writes):
         else:
             await work()
     assert stock.store.committed == {}
+
+
+def undo(transaction, work):
+    ledger = as_running(transaction).savepoints
+    send(ledger, "a: SAVEPOINT x")
+    work()
+    send(ledger, "a: ROLLBACK TO x; RELEASE x")
+
+
+async def test_adapter_may_declare_that_its_method_only_reads():
+    async with Coordinator("memory:", cluster="shop") as coordinator:
+        async with coordinator.transaction() as transaction:
+            undo(transaction, lambda: require_transaction("prices.get()", read_only=True))
+        with pytest.raises(TransactionAborted, match=r"prices\.get\(\) .* read_only=True"):
+            async with coordinator.transaction() as transaction:
+                undo(transaction, lambda: require_transaction("prices.get()"))
+
+
+async def test_function_in_a_rolled_back_test_aborts_as_in_production():
+    coordinator = Coordinator("memory:", cluster="shop")
+
+    @coordinator.transactional
+    async def write(database):
+        undo(transaction, lambda: send(as_running(transaction).savepoints, f"{database}: {WRITE}"))
+
+    @coordinator.transactional
+    async def write_in_both_savepoints():
+        ledger = as_running(transaction).savepoints
+        send(ledger, "b: SAVEPOINT y")
+        await write("b")
+        send(ledger, "b: ROLLBACK TO y")
+
+    async with coordinator, rolled_back(coordinator) as transaction:
+        await write("a")
+        await write_in_both_savepoints()
+        with pytest.raises(TransactionAborted, match="cannot undo a write to b"):
+            await write("b")
+
+
+def test_function_in_a_rolled_back_test_is_not_blamed_for_the_tests_own_savepoint():
+    stock = Memory("stock")
+    coordinator = Coordinator("memory:", cluster="shop", participants=[stock])
+
+    @coordinator.transactional
+    def put():
+        stock.blocking.put("lamp", 1)
+
+    with coordinator.blocking:
+        with rolled_back_blocking(coordinator) as transaction:
+            undo(transaction, put)
+            put()
+        with (
+            rolled_back_blocking(coordinator) as transaction,
+            pytest.raises(TransactionAborted, match=r"cannot undo stock\.blocking\.put"),
+        ):
+            coordinator.transactional(lambda: undo(transaction, put))()
