@@ -236,7 +236,7 @@ class RemoteService:
         branches = [wire_branch.branch for wire_branch in votes.branches]
         if branches:
             enlist_votes(transaction, branches, self, votes.last)
-            transaction.savepoints.note_work(f"the writes of the service {self.name}")
+            transaction.savepoints.note_work(f"the writes or row locks of the service {self.name}")
         reject_stale_read(transaction, call.call, votes.reads, votes.writes)
 
     def _record_unknown_outcome(

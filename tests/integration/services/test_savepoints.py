@@ -11,7 +11,7 @@ from syncpoint import TransactionAborted
 
 
 async def test_call_that_wrote_in_a_rolled_back_savepoint_aborts(shop):
-    with pytest.raises(TransactionAborted, match="cannot undo the writes of the service"):
+    with pytest.raises(TransactionAborted, match="writes or row locks of the service"):
         async with shop.coordinator.transaction():
             connection = await shop.accounts.connection()
             async with connection.transaction(force_rollback=True):
