@@ -69,10 +69,17 @@ class CallTables:
         self.writes = TableSet()
         self.readers: list[Callable[[], Awaitable[None]]] = []
         """Each adds the reads of a branch that will roll back, and so does not vote."""
+        self.reload_checks: dict[str, Callable[[], bool]] = {}
+        """An ORM's implementation of `is_reloading`, by participant."""
 
     @property
     def needs_reads(self) -> bool:
         return self.follows_call and not self.is_independent
+
+    def is_reloading(self, participant: str) -> bool:
+        """Return True if, since its reads were noted, a branch has only reloaded its new rows."""
+        check = self.reload_checks.get(participant)
+        return check is not None and check()
 
     async def collect_reads(self) -> None:
         """Find the reads of a failed call before its rollback, since they may explain it."""

@@ -355,7 +355,8 @@ class MySQLBranch:
         """Note the tables that a called service uses, for its caller to compare."""
         assert self._call_tables is not None
         database = f"mysql:{self._database.identity}"
-        self._call_tables.reads.add(database, reads)
+        if not self._call_tables.is_reloading(self.name):
+            self._call_tables.reads.add(database, reads)
         self._call_tables.writes.add(database, writes)
 
     def note_error(self, error: BaseException) -> None:

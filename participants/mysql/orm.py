@@ -184,6 +184,9 @@ class MySQLORMDatabase:
         branch = self._branches.by_transaction.get(transaction)
         return branch is not None and branch.is_lent
 
+    def note_tables(self, transaction: Transaction, connection: Any) -> None:
+        """Do nothing: the branch notes the tables of each statement."""
+
     def has_written(self, connection: Any) -> bool | None:
         """Compare the counters with those of the previous call in the same transaction."""
         driver = getattr(connection, "driver_connection", connection)

@@ -163,6 +163,9 @@ class SQLDatabase(Protocol):
     def has_lent_connection(self, transaction: Transaction) -> bool:
         """Return True if the branch may get statements that no ORM sees, as by `connection()`."""
 
+    def note_tables(self, transaction: Transaction, connection: Any) -> None:
+        """Add the tables that a called service has used on a DBAPI connection to `CallTables`."""
+
     def watch_session(self, transaction: Transaction) -> SessionWatcher:
         """Return a watcher that receives the statements of the open branch's `connection()`."""
 

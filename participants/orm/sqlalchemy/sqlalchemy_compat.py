@@ -22,7 +22,8 @@ from weakref import ref
 import sqlalchemy
 from sqlalchemy import Connection, Dialect, Engine, NestedTransaction, Pool, QueuePool
 from sqlalchemy.engine.default import DefaultDialect
-from sqlalchemy.orm import Mapper, Session, SessionTransaction
+from sqlalchemy.engine.interfaces import ExecutionContext
+from sqlalchemy.orm import InstanceState, Mapper, Session, SessionTransaction
 from sqlalchemy.pool import ConnectionPoolEntry
 from sqlalchemy.pool.events import PoolEvents
 
@@ -505,3 +506,9 @@ class BaseProxy:
 def has_custom_creator(pool: Pool) -> bool:
     """Return True if the application, instead of the dialect, opens the pool's connections."""
     return getattr(pool._invoke_creator, "__module__", "") != "sqlalchemy.engine.create"
+
+
+def find_refreshed_state(context: ExecutionContext | None) -> InstanceState[Any] | None:
+    """Return the object whose attributes a statement reloads, if that is known."""
+    options = getattr(context, "execution_options", {}).get("_sa_orm_load_options")
+    return getattr(options, "_refresh_state", None)

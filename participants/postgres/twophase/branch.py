@@ -180,12 +180,20 @@ class PostgresBranch:
                 if reply.succeeded:
                     self._note_tables(reply.rows[0][0], session.server_info)
 
-    def _note_tables(self, value: str | None, server_info: PostgresServerInfo) -> None:
+    def note_tables_so_far(self, value: str | None) -> None:
+        """Note the value of `table_locks.READS_AND_WRITES` from just before a reload."""
+        if (server_info := self.backend) is not None:
+            self._note_tables(value, server_info, precedes_reload=True)
+
+    def _note_tables(
+        self, value: str | None, server_info: PostgresServerInfo, *, precedes_reload: bool = False
+    ) -> None:
         if self._tables is not None:
             # Only the incarnation tells apart the servers that were made from one backup.
             database = f"{server_info.identity}:{server_info.incarnation}"
             reads, writes = table_locks.parse(value)
-            self._tables.reads.add(database, reads)
+            if precedes_reload or not self._tables.is_reloading(self._name):
+                self._tables.reads.add(database, reads)
             self._tables.writes.add(database, writes)
 
     def _find_expected_log(self, session: AnySession) -> LogLocation | None:

@@ -9,9 +9,16 @@ import flask
 import httpx
 import pytest
 from fastapi import FastAPI, HTTPException
-from sqlalchemy import create_engine, text
+from sqlalchemy import create_engine, func, make_url, select, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+from sqlalchemy.orm import (
+    DeclarativeBase,
+    Mapped,
+    Session,
+    column_property,
+    make_transient_to_detached,
+    mapped_column,
+)
 
 from syncpoint import Coordinator, TransactionAborted
 from syncpoint.http import (
@@ -108,6 +115,12 @@ class Charge(Base):
 
     id: Mapped[int] = mapped_column(primary_key=True)
     amount: Mapped[int]
+
+
+class ChargeWithTotal(Base):
+    __table__ = Charge.__table__
+
+    total = column_property(select(func.sum(__table__.alias().c.amount)).scalar_subquery())
 
 
 class Cluster:
@@ -362,11 +375,56 @@ async def test_stale_read_of_an_async_session_aborts(cluster, ledger, driver):
     assert await count_charges(ledger) == 2
 
 
-@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
-async def test_refresh_in_flask_needs_the_declaration(cluster, ledger, driver):
-    engine = create_engine(sqlalchemy_url(ledger, driver))
+def run_steps(session, participant, steps):
+    """Add a charge and commit it, with the steps of a request around that."""
+    charge = Charge(amount=80)
+    for step in steps:
+        match step:
+            case "add":
+                session.add(charge)
+                session.commit()
+            case "refresh":
+                session.refresh(charge)
+            case "expired":
+                assert charge.amount == 80
+            case "refresh a cached object":
+                make_transient_to_detached(cached := Charge(id=1000))
+                session.add(cached)
+                session.refresh(cached)
+            case "add with a total":
+                session.add(with_total := ChargeWithTotal(amount=80))
+                session.commit()
+                session.refresh(with_total)
+            case "sum":
+                session.execute(text(SUM))
+            case "sum on a cursor":
+                session.connection().connection.cursor().execute(SUM)
+            case "sum on connection()":
+                participant.blocking.connection().cursor().execute(SUM)
+
+
+async def check_reloads(cluster, subtests, *further_reads):
+    for reload in ("refresh", "expired"):
+        with subtests.test(reload):
+            async with cluster.caller.transaction():
+                for _ in range(2):
+                    (await cluster.call("add", reload, "refresh")).raise_for_status()
+    for steps in (
+        ["sum", "add", "refresh"],
+        ["add", "refresh", "sum"],
+        ["add", "refresh", "sum", "refresh"],
+        ["add", "refresh a cached object"],
+        ["add with a total"],
+        *(["add", "refresh", read] for read in further_reads),
+    ):
+        with subtests.test(", ".join(steps)):
+            async with cluster.refused(r"read table \w+\.charge, "):
+                await cluster.call("add")
+                await cluster.call(*steps)
+
+
+async def serve_steps_in_flask(cluster, participant, engine):
     cluster.stack.callback(engine.dispose)
-    participant = PostgreSQL("ledger", engine, auto_enlist="strict")
     coordinator = Coordinator(cluster.log, cluster="shop", participants=[participant])
     cluster.stack.push_async_callback(asyncio.to_thread, coordinator.blocking.close)
     app = flask.Flask(__name__)
@@ -374,22 +432,52 @@ async def test_refresh_in_flask_needs_the_declaration(cluster, ledger, driver):
 
     @app.post("/")
     def add_charge():
-        if "independent" in flask.request.args:
+        if flask.request.args.get("independent"):
             declare_calls_independent()
         with Session(engine) as session:
-            session.add(charge := Charge(amount=80))
+            run_steps(session, participant, flask.request.json)
             session.commit()
-            session.refresh(charge)
-            return {"id": charge.id}
+        return {}
 
     await cluster.connect(cluster.stack.enter_context(serving_wsgi(app)))
-    async with cluster.refused():
-        await cluster.call()
-        await cluster.call()
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
+async def test_reload_of_a_new_row_in_flask_is_no_stale_read(cluster, ledger, driver, subtests):
+    query(ledger, "INSERT INTO charge (id) VALUES (1000)")
+    engine = create_engine(sqlalchemy_url(ledger, driver))
+    await serve_steps_in_flask(cluster, PostgreSQL("ledger", engine, auto_enlist="strict"), engine)
+    lent = ["sum on connection()"] if driver == "psycopg" else []
+    await check_reloads(cluster, subtests, "sum on a cursor", *lent)
     async with cluster.caller.transaction():
-        await cluster.call(independent=True)
-        await cluster.call(independent=True)
-    assert await count_charges(ledger) == 2
+        await cluster.call("add")
+        await cluster.call("sum", "add", independent=True)
+    assert await count_charges(ledger) == 7
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+async def test_reload_in_an_async_session_is_no_stale_read(cluster, ledger, driver, subtests):
+    query(ledger, "INSERT INTO charge (id) VALUES (1000)")
+    engine = create_async_engine(sqlalchemy_url(ledger, driver))
+    cluster.stack.push_async_callback(engine.dispose)
+    participant = PostgreSQL("ledger", engine, auto_enlist="strict")
+
+    async def run(steps):
+        async with AsyncSession(engine) as session:
+            await session.run_sync(run_steps, participant, steps)
+            await session.commit()
+
+    await cluster.connect(await cluster.serve(participant, run))
+    await check_reloads(cluster, subtests, "sum on a cursor")
+    assert await count_charges(ledger) == 5
+
+
+async def test_reload_on_mysql_is_no_stale_read(cluster, mysql_database, subtests):
+    mysql_database.query("CREATE TABLE charge (id serial PRIMARY KEY, amount int)")
+    mysql_database.query("INSERT INTO charge (id) VALUES (1000)")
+    engine = create_engine(make_url(mysql_database.url).set(drivername="mysql+pymysql"))
+    await serve_steps_in_flask(cluster, MySQL("ledger", engine, auto_enlist="strict"), engine)
+    await check_reloads(cluster, subtests, "sum on connection()")
 
 
 @pytest.mark.parametrize("is_enlisted", [False, True])
