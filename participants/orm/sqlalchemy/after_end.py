@@ -11,9 +11,7 @@ must not make them use it.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Collection
-from concurrent.futures import Future, wait
 from functools import partial
 from typing import Any
 from weakref import WeakSet
@@ -21,13 +19,11 @@ from weakref import WeakSet
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction
 
-from syncpoint.coordinator.runtime.asyncio_compat import running_loop
-from syncpoint.coordinator.transaction import tasks
 from syncpoint.coordinator.transaction.context import check_remaining_work, get_current
-from syncpoint.coordinator.transaction.transaction import GRACE_SECONDS, RunningTransaction
+from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
 from ...sql_scanner import may_write
-from ..interface import load_await
+from ..late_writes import check_late_write
 from .sqlalchemy_compat import call_muted, list_connections, list_session_connections
 from .state import EngineState, ORMConnectionState, SessionState, get_state
 
@@ -87,9 +83,7 @@ def check_statement(
     elif not EngineState.of(connection.dialect).participants:
         return
     if may_write(statement, connection.dialect.name):
-        if tasks.needs_outcome(transaction):
-            _wait_for_commit(transaction, is_async=connection.dialect.is_async)
-        tasks.record_write(transaction)
+        check_late_write(transaction, is_async=connection.dialect.is_async)
 
 
 def _was_enlisted(transaction: RunningTransaction, connection: Connection) -> bool:
@@ -101,24 +95,6 @@ def _was_enlisted(transaction: RunningTransaction, connection: Connection) -> bo
         ):
             return True
     return False
-
-
-def _wait_for_commit(transaction: RunningTransaction, *, is_async: bool) -> None:
-    """Wait for the outcome, and raise `TransactionError` unless it is a commit.
-
-    Refusing immediately would store only the task's earlier writes whenever the commit succeeds.
-    """
-    seconds = transaction.deadline + GRACE_SECONDS - transaction.loop.time()
-    if seconds > 0:  # otherwise the caller has stopped waiting too
-        ended: Future[object] = Future()
-        transaction.after_end(ended.set_result, first=True)  # a later callback may await this task
-        # Checked again, because another thread may have run the callbacks just before.
-        if tasks.needs_outcome(transaction) and not transaction.has_ended:
-            if is_async:
-                load_await()(asyncio.wait({asyncio.wrap_future(ended)}, timeout=seconds))
-            elif running_loop() is not transaction.loop:  # or the wait would block the commit
-                wait([ended], seconds)
-    tasks.require_commit(transaction)
 
 
 # After a yes vote.

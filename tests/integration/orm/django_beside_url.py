@@ -44,7 +44,8 @@ def configure(url: str, other_url: str) -> None:
 
     pymysql.install_as_MySQLdb()
     databases = {"default": describe(url), "second": describe(url), "other": describe(other_url)}
-    settings.configure(DATABASES=databases)
+    cache = {"BACKEND": "django.core.cache.backends.db.DatabaseCache", "LOCATION": "page_cache"}
+    settings.configure(DATABASES=databases, CACHES={"default": cache})
     django.setup()
 
 
@@ -90,6 +91,35 @@ def check_writes(coordinator: Coordinator, thread: ThreadPoolExecutor) -> None:
         suppress(TransactionError),
     ):
         execute("SELECT take()")
+
+
+def check_thread_after_the_end(coordinator: Coordinator) -> None:
+    with suppress(KeyError), coordinator.blocking.transaction():
+        aborted = copy_context()
+        raise KeyError
+    with coordinator.blocking.transaction():
+        committed = copy_context()
+    for statement in (TAKE, "SELECT take()"):
+        with pytest.raises(TransactionError, match="has aborted, and this task or thread"):
+            aborted.run(execute, statement)
+        assert aborted.run(read_balance) == 100
+    committed.run(execute, TAKE)
+    assert read_balance() == 99
+    execute("UPDATE account SET balance = 100")
+
+
+def check_database_cache(coordinator: Coordinator, shop: PostgreSQL | MySQL) -> None:
+    from django.core.cache import cache
+    from django.core.management import call_command
+
+    call_command("createcachetable")
+    for block in (coordinator.blocking.transaction(), coordinator.blocking.snapshot(shop)):
+        cache.set("expired", 1, timeout=-10)
+        with block:
+            assert cache.get("expired") is None  # deletes its row
+            cache.set("rate", 2)
+            assert cache.get("rate") == 2
+    execute("DROP TABLE page_cache")
 
 
 async def check_asynchronous_write(coordinator: Coordinator) -> None:
@@ -168,6 +198,8 @@ def main(url: str, other_url: str, when: str) -> None:
             check_correct_work(coordinator, shop)
             assert_refused(coordinator, partial(execute, TAKE))  # its enlistment has ended
             check_snapshot(coordinator, shop)
+            check_database_cache(coordinator, shop)
+            check_thread_after_the_end(coordinator)
     asyncio.run(check_asynchronous_write(coordinator))
     check_second_alias()
 

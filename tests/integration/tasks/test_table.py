@@ -124,6 +124,7 @@ async def test_planted_unwatched_object_is_detected(postgres_server, take_warnin
     monkeypatch.setattr(
         "syncpoint.participants.orm.sqlalchemy.explicit_enlist.watch_if_aborted", lambda *_: None
     )
+    monkeypatch.setattr("syncpoint.participants.orm.sqlalchemy.unenlisted.find_candidates", list)
     cells = [Cell("gather", "raise", kind, kind) for kind in KINDS]
     table = Table()
     async with (

@@ -9,11 +9,12 @@ import subprocess
 import sys
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from typing import Any
 
+import psycopg
 import pytest
-from sqlalchemy import create_engine, select, text
+from sqlalchemy import NullPool, create_engine, select, text
 from sqlalchemy.exc import DBAPIError, PendingRollbackError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engine
 from sqlalchemy.ext.horizontal_shard import ShardedSession
@@ -128,6 +129,77 @@ async def test_write_outside_the_transaction_proceeds(database: str, engine: Asy
         ended.set()
         await tasks[0]
     assert balance(database) == 97
+
+
+@pytest.mark.parametrize("statement", [TAKE, "SELECT take()"])
+@pytest.mark.parametrize("has_engine", [False, True])
+async def test_task_cannot_write_after_the_abort(
+    database, second_database, engine, has_engine, statement, caplog
+):
+    coordinator, _ = bank(database, engine if has_engine else database)
+    other = create_async_engine(sqlalchemy_url(second_database), poolclass=NullPool)
+    has_ended = asyncio.Event()
+
+    async def run(engine, statement):
+        async with AsyncSession(engine) as session, session.begin():
+            await session.execute(text(statement))
+
+    async def credit():
+        await has_ended.wait()
+        with pytest.raises(TransactionError, match="has aborted, and this task"):
+            await run(engine, statement)
+        assert balance(database) == 100
+        await run(engine, "SELECT upper(id) FROM account")
+        await run(other, TAKE)
+        await coordinator.transactional(propagation="not_supported")(run)(engine, statement)
+
+    async with coordinator:
+        with suppress(KeyError):
+            async with coordinator.transaction():
+                task = asyncio.create_task(credit())
+                raise KeyError
+        has_ended.set()
+        await task
+    assert balance(database) == balance(second_database) == 99
+    assert "commits on its own" not in caplog.text
+
+
+@pytest.mark.parametrize("fails", [False, True])
+async def test_write_of_a_task_waits_for_the_outcome(database, engine, fails):
+    query(database, "CREATE TABLE ticket (id int UNIQUE DEFERRABLE INITIALLY DEFERRED)")
+    coordinator, accounts = bank(database, database)
+
+    async def take():
+        async with AsyncSession(engine) as session, session.begin():
+            await session.execute(text(TAKE))
+
+    async def take_during_the_commit(transaction):
+        await until(lambda: transaction.is_over)
+        write = asyncio.create_task(take())
+        await until(lambda: write.done() or transaction.hooks.after_end)
+        await (rival.commit() if fails else rival.rollback())
+        await write
+
+    async with coordinator, await psycopg.AsyncConnection.connect(database) as rival:
+        await rival.execute("INSERT INTO ticket VALUES (1)")  # the constraint's check waits for it
+        with suppress(TransactionAborted):
+            async with coordinator.transaction() as transaction:
+                await (await accounts.connection()).execute("INSERT INTO ticket VALUES (1)")
+                task = asyncio.create_task(take_during_the_commit(transaction))
+        with pytest.raises(TransactionError, match="started in it") if fails else nullcontext():
+            await task
+    query(database, "DROP TABLE ticket")
+    assert balance(database) == (100 if fails else 99)
+
+
+async def test_autocommit_write_is_rejected(database, engine):
+    coordinator, _ = bank(database, engine)
+    autocommit = engine.execution_options(isolation_level="AUTOCOMMIT")
+    async with coordinator:
+        with pytest.raises(TransactionError, match="outside the transaction"):
+            async with coordinator.transaction(), autocommit.connect() as connection:
+                await connection.execute(text(TAKE))
+    assert balance(database) == 100
 
 
 async def test_unenlisted_set_and_nextval_are_allowed(database: str, engine: AsyncEngine) -> None:
@@ -473,6 +545,47 @@ with coordinator.blocking, coordinator.blocking.transaction() as transaction:
 def test_write_is_rejected_if_sqlalchemy_is_imported_late(database, tracer):
     arguments = [database, sqlalchemy_url(database), TAKE, tracer]
     command = [sys.executable, "-c", LATE_IMPORT, *arguments]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, check=False)
+    assert "writes to accounts outside the transaction" in done.stderr
+    assert balance(database) == 100
+
+
+CONCURRENT_IMPORT = """
+import sys
+import threading
+
+from syncpoint import Coordinator
+from syncpoint.postgres import PostgreSQL
+from tests.support.waiting import until_blocking
+
+url, engine_url, statement = sys.argv[1:]
+other = threading.Thread(target=__import__, args=["sqlalchemy.orm"])
+
+
+def waits_for_import():
+    frame = sys._current_frames()[other.ident]
+    return "sqlalchemy.orm" in sys.modules and frame.f_code.co_name == "acquire"
+
+
+def start_other(event, arguments):
+    if event == "import" and arguments[0] == "sqlalchemy.types" and other.ident is None:
+        other.start()
+        until_blocking(waits_for_import)
+
+
+coordinator = Coordinator("memory:", cluster="bank", participants=[PostgreSQL("accounts", url)])
+with coordinator.blocking:
+    sys.addaudithook(start_other)
+    import sqlalchemy
+
+    other.join()
+    with coordinator.blocking.transaction(), sqlalchemy.create_engine(engine_url).begin() as plain:
+        plain.execute(sqlalchemy.text(statement))
+"""
+
+
+def test_write_is_rejected_if_two_threads_import_sqlalchemy(database):
+    command = [sys.executable, "-c", CONCURRENT_IMPORT, database, sqlalchemy_url(database), TAKE]
     done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, check=False)
     assert "writes to accounts outside the transaction" in done.stderr
     assert balance(database) == 100
