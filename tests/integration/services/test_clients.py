@@ -188,6 +188,15 @@ async def test_redirect_to_unlisted_url_aborts_if_a_write_would_follow(
     assert methods == ["GET"] * len(harmless)
 
 
+async def test_redirect_for_a_trailing_slash_behind_a_proxy_names_the_path(shop: Shop) -> None:
+    shop.payments.app.post("/items/")(lambda: None)
+    async with serving(Response()) as inner_url:
+        # Starlette builds the new URL from the host that a proxy has given it.
+        headers = {"Host": inner_url.removeprefix("http://")}
+        with pytest.raises(TransactionAborted, match="request the path /items/ instead"):
+            await transfer(shop, "requests", "/items", headers=headers)
+
+
 @pytest.mark.parametrize("client", ["requests", "aiohttp"])
 async def test_automatic_retry_takes_effect_once(shop: Shop, proxy: Proxy, client: str) -> None:
     shop.payments.app.put("/give")(shop.payments.coordinator.transactional(shop.payments.give))
