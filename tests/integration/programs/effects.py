@@ -21,7 +21,7 @@ class Undecided(StrEnum):
 
     CANCELLED = "a task was cancelled during the statement or the commit"
     OUTLIVED = "a task outlived the transactional function"
-    FAILED_SESSION = "an unplanned error interrupted a session with uncommitted changes"
+    FAILED_SESSION = "an error interrupted a session with changes from outside the function"
     UNCOMMITTED_LISTENER = "a session with an after_commit listener never called commit()"
 
 

@@ -234,8 +234,11 @@ class Frame:
         self.transaction.has_cancelled_statement |= is_cancelled
         early = [each for each in handle.list_effects(*UNCOMMITTED) if not each.frame.is_active]
         sent = handle.list_effects(State.SENT) if flushed or is_cancelled else []
+        # The changes that a running function has made must commit, or it must abort.
+        is_decided = self.is_active and not (is_cancelled or self.is_late)
         for effect in (*flushed, *sent, *early):
-            if not effect.is_owed:
+            is_own = effect.origin.transaction is self.transaction
+            if not (effect.is_owed or (is_decided and is_own)):
                 effect.leave_undecided(reason)
         for effect in flushed:
             if Circumstance.EARLY in effect.circumstances:

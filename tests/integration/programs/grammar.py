@@ -376,8 +376,11 @@ class Generator:
             return []
         access, inner = chosen
         body = [self.write(inner, *access)] if self.chance(0.4) else []
-        if most and self.chance(0.3):  # unlike a write, another session's read does not abort
-            body += [self.write(inner, *access, how="sql"), *self.make_read(inner)]
+        # Unlike a write, another session's read does not abort, but it restores its tenant.
+        if most and self.chance(0.7 if "tenant" in self.traits else 0.3):
+            other = self.choose_access(inner, lambda via, _: via != access[0], access[1])
+            read = self.make_access(syntax.Read, other or access)
+            body += [self.write(inner, *access, how="sql"), *read]
         elif most and (not fails or self.chance(0.7)):
             body += self.block(inner, most)
         if fails and not body:
@@ -498,7 +501,7 @@ class Generator:
             return []
         if (configuration.auto_enlist or configuration.has_connection("a")) and self.chance(0.3):
             return self.make_race(scope)
-        if configuration.has_engine and self.chance(0.1 if configuration.auto_enlist else 0.4):
+        if configuration.has_engine and self.chance(0.25 if configuration.auto_enlist else 0.5):
             return self.make_abandoned_task(scope)
         how = self.random.choice(["group", "group", "group", "gather", "gather", "start"])
         separate = Scope(is_active=True, place="task", depth=scope.depth)
@@ -533,11 +536,14 @@ class Generator:
         return [self.new(syntax.Concurrently, self.random.choice(["group", "gather"]), body=tasks)]
 
     def make_abandoned_task(self, scope):
-        """Return a task that keeps using its session while the failure of another one aborts."""
+        """Return a task that keeps using its session while the function aborts or returns."""
         separate = Scope(is_active=True, place="task", depth=scope.depth)
         work = self.open_session(
             separate, lambda inner: self.make_write(inner) + self.block(inner, 2)
         )
+        if self.chance(0.4):
+            task = self.new(syntax.Task, body=work)
+            return [self.new(syntax.Concurrently, "start", body=[task]), *self.make_read(scope)]
         tasks = [self.new(syntax.Task, body=body) for body in (work, [self.new(syntax.Raise)])]
         return [self.new(syntax.Concurrently, "gather", body=tasks)]
 
