@@ -82,7 +82,6 @@ from syncpoint.coordinator.transaction.context import (
     reject_left_out,
 )
 from syncpoint.coordinator.transaction.remote import get_call_tables
-from syncpoint.coordinator.transaction.stale_reads import ANY_TABLE
 from syncpoint.coordinator.transaction.unawaited import EnlistmentHandle
 from syncpoint.coordinator.urls.sources import URLSource, read_url
 
@@ -145,7 +144,6 @@ __all__ = [
 ]
 
 # For the built-in adapters; these are not public.
-_ANY_TABLE = ANY_TABLE
 _Connector = Connector
 _current_reader = current_reader
 _get_call_tables = get_call_tables

@@ -17,7 +17,7 @@ are used to detect their writes and errors. If the session is lost, `recovery` f
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from enum import Enum, auto
 from typing import Any, cast
@@ -25,7 +25,6 @@ from typing import Any, cast
 from pymysql.constants import ER
 
 from syncpoint.adapter import (
-    _ANY_TABLE,
     FINISHED,
     BranchActivity,
     BranchOutcome,
@@ -71,11 +70,10 @@ _WRITES = ("Handler_write", "Handler_update", "Handler_delete")
 _COMMANDS = ("Com_set_option", "Com_xa_start", "Com_create_table")
 _RECOVERIES = ("Com_rollback_to_savepoint", "Com_call_procedure", "Com_compound_sql")
 """The statements that can recover from an error. A stored program does so with a handler."""
-_QUERIES = ("Com_select", "Com_insert_select")
 _COUNTERS = (*_WRITES, "Handler_rollback", *_COMMANDS)
 _READ_COUNTERS = (  # needs no privilege; only MariaDB has some of these
     "SHOW SESSION STATUS WHERE Variable_name IN "
-    f"{(*_COUNTERS, *_RECOVERIES, *_QUERIES, 'Com_create_temporary_table')}"
+    f"{(*_COUNTERS, *_RECOVERIES, 'Com_create_temporary_table')}"
 )
 _WRITE_COMMANDS = (
     "Com_insert", "Com_insert_select", "Com_replace", "Com_replace_select", "Com_load",
@@ -259,13 +257,18 @@ class MySQLBranch:
         self._watch_driver(session)
 
     def _watch_driver(self, session: ServerSession) -> None:
-        """Tell the ledger of the application's statements that no ORM or proxy reports."""
+        """Record the application's statements that no ORM or proxy reports."""
 
         def is_wanted() -> bool:
             return self._running is None and not session.lock.locked()
 
+        def report(statement: str) -> None:
+            self._note_sql(statement)
+            if self._call_tables is not None:
+                self._note_tables(statement)
+
         if self.is_active:  # otherwise the callback might never run
-            hook = QueryHook(session.connection, is_wanted, self._note_sql)
+            hook = QueryHook(session.connection, is_wanted, report)
             self.transaction.after_end(lambda _: hook.remove(), first=True)
 
     def _give_back(self, session: ServerSession) -> None:
@@ -349,11 +352,12 @@ class MySQLBranch:
             if self._is_pooled or self.is_provided:
                 self._has_changed_session |= may_change_session(statement)
             if self._call_tables is not None:
-                self._note_tables(*find_tables(statement, self._database.schema))
+                self._note_tables(statement)
 
-    def _note_tables(self, reads: Iterable[str], writes: Iterable[str]) -> None:
+    def _note_tables(self, statement: str) -> None:
         """Note the tables that a called service uses, for its caller to compare."""
         assert self._call_tables is not None
+        reads, writes = find_tables(statement, self._database.schema)
         database = f"mysql:{self._database.identity}"
         if not self._call_tables.is_reloading(self.name):
             self._call_tables.reads.add(database, reads)
@@ -433,10 +437,6 @@ class MySQLBranch:
             was_flushed = counters["Com_xa_start"] == 0
             if was_flushed or not changed.isdisjoint(_WRITES):
                 self.has_written = True
-        if self._call_tables is not None and not (self._is_pooled or self.is_in_orm):
-            # Its statements were not visible, so they may have used any table.
-            reads = () if changed.isdisjoint(_QUERIES) else [_ANY_TABLE]
-            self._note_tables(reads, [_ANY_TABLE] if self.has_written else ())
         # After most errors the server undoes only the failed statement, and would commit the rest.
         if self._failure is not None:
             raise self._explain(self._failure)

@@ -477,37 +477,37 @@ async def test_reload_on_mysql_is_no_stale_read(cluster, mysql_database, subtest
     mysql_database.query("INSERT INTO charge (id) VALUES (1000)")
     engine = create_engine(make_url(mysql_database.url).set(drivername="mysql+pymysql"))
     await serve_steps_in_flask(cluster, MySQL("ledger", engine, auto_enlist="strict"), engine)
-    await check_reloads(cluster, subtests, "sum on connection()")
+    await check_reloads(cluster, subtests, "sum on a cursor", "sum on connection()")
 
 
-@pytest.mark.parametrize("is_enlisted", [False, True])
+@pytest.mark.parametrize("enlisted", [None, "aiomysql", "asyncmy"])
 async def test_stale_read_on_mysql_aborts_and_loops_of_writes_commit(
-    cluster, mysql_database, is_enlisted
+    cluster, mysql_database, enlisted
 ):
     mysql_database.query("CREATE TABLE charge (id serial PRIMARY KEY, amount int)")
     participant = MySQL("ledger", mysql_database.url)
 
     async def run(statements):
-        if is_enlisted:
-            connection = await cluster.stack.enter_async_context(
-                connect("aiomysql", mysql_database)
-            )
+        if enlisted:
+            connection = await cluster.stack.enter_async_context(connect(enlisted, mysql_database))
             await participant.enlist(connection)
         for statement in statements:
             await execute(await participant.connection(), statement)
 
     await cluster.connect(await cluster.serve(participant, run))
-    message = "may have read a table after" if is_enlisted else r"read table \w+\.charge, "
+    message = r"read table \w+\.charge, "
     for statements in ([SUM], [SUM, INSERT]):
         async with cluster.refused(message):
             await cluster.call(INSERT)
             await cluster.call(*statements)
-    async with cluster.refused("answered 404|HTTPException" if is_enlisted else message):
+    async with cluster.refused(message):
         await cluster.call(INSERT)
         await cluster.call(SUM, status=404)
     async with cluster.caller.transaction():
         for number in (1, 2):
-            await cluster.call(f"INSERT INTO charge VALUES (10{number}, 1)")
+            await cluster.call(
+                "SELECT * FROM account", f"INSERT INTO charge VALUES (10{number}, 1)"
+            )
     async with cluster.caller.transaction():
         for number in (1, 2):
             await cluster.call(f"UPDATE charge SET amount = 5 WHERE id = 10{number}")
