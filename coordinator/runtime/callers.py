@@ -1,0 +1,60 @@
+"""Find the tasks that wait for a task, and tell whether a thread is still in a `Context.run` call.
+
+Python has no public API for either. If its internals change, these functions find nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import gc
+from collections.abc import Iterator
+from contextvars import Context, Token
+from typing import Any
+
+from .asyncio_compat import awaited_future
+
+
+def find_waiting_task(future: asyncio.Future[Any]) -> asyncio.Task[Any] | None:
+    """Return a task that awaits a future, also through `gather`, `wait_for` or a `TaskGroup`."""
+    pending = [future]
+    seen = {future}
+    while pending:
+        awaited = pending.pop()
+        for callback, _ in getattr(awaited, "_callbacks", None) or ():
+            owner = getattr(callback, "__self__", None)
+            if isinstance(owner, asyncio.Task) and awaited_future(owner) is awaited:
+                return owner
+            if isinstance(owner, asyncio.TaskGroup):
+                return getattr(owner, "_parent_task", None)
+            for outer in set(_iter_outer_futures(callback)) - seen:
+                seen.add(outer)
+                pending.append(outer)
+    return None
+
+
+def _iter_outer_futures(callback: object) -> Iterator[asyncio.Future[Any]]:
+    """Yield the futures to which one of asyncio's own callbacks passes a task's result."""
+    values: list[object] = []
+    if isinstance(callback, functools.partial):
+        values += callback.args
+        callback = callback.func
+    if getattr(callback, "__module__", None) == "asyncio.tasks":
+        values += gc.get_referents(*getattr(callback, "__closure__", None) or ())
+        for value in values:
+            if isinstance(value, asyncio.Future) and not isinstance(value, asyncio.Task):
+                yield value
+
+
+def get_token_context(token: Token[Any]) -> Context | None:
+    """Return the context in which a variable was set, where `copy_context` gives only a copy."""
+    return next((each for each in gc.get_referents(token) if isinstance(each, Context)), None)
+
+
+def is_entered(context: Context) -> bool:
+    """Return True while any thread is inside `context.run`."""
+    try:
+        context.run(int)  # runs no bytecode, so no other thread finds the context entered
+    except RuntimeError:
+        return True
+    return False
