@@ -20,6 +20,7 @@ from aiokafka.structs import ConsumerRecord
 from syncpoint.coordinator import tracing
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
 from syncpoint.coordinator.model import Phase
+from syncpoint.coordinator.transaction.deferred import DEFERRED_TYPES, is_harmless_expression
 from syncpoint.coordinator.transaction.transaction import RunningTransaction, as_running
 
 from ...orm.direct_writes import SQLALCHEMY_SCOPE
@@ -177,9 +178,16 @@ class HandlerRunner:
                     "asynchronous, pass blocking=False"
                 )
         elif inspect.isawaitable(result):
-            await result
+            result = await result
         else:
             raise ConfigurationError(
                 f"the record handler {handler!r} is not a coroutine function: write `async def`, "
                 "or pass blocking=True"
+            )
+        if type(result) in DEFERRED_TYPES and not is_harmless_expression(result, blocking=False):
+            if inspect.iscoroutine(result):
+                result.close()
+            raise ConfigurationError(
+                f"the record handler {handler!r} returned {type(result).__name__}, whose work has "
+                "not run: consume or await it in the handler"
             )

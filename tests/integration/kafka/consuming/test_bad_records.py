@@ -7,7 +7,7 @@ import logging
 import math
 import secrets
 from collections import Counter
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 
 import httpx
 import psycopg
@@ -235,6 +235,29 @@ async def test_handler_of_the_wrong_kind_stops_despite_attempts(orders, service)
     await orders.produce([0])
     with pytest.raises(ConfigurationError, match="pass blocking=False"):
         await service.run_until_error(service.handle, blocking=True, attempts=1)
+    assert orders.read_positions() == {0: 0}
+
+
+@pytest.mark.parametrize("kind", ["generator", "decorated", "context manager"])
+async def test_handler_that_returns_work_that_has_not_run_stops(kind, orders, service):
+    async def handle_lazily(record):
+        yield await service.handle(record)
+
+    async def handle(record):
+        return handle_lazily(record)
+
+    @contextmanager
+    def handle_in_block(record):
+        yield service.handle_blocking(record)
+
+    handler = {
+        "generator": handle,
+        "decorated": service.coordinator.transactional(handle),
+        "context manager": handle_in_block,
+    }[kind]
+    await orders.produce([0])
+    with pytest.raises(ConfigurationError, match=r"returned .*, whose work has not run"):
+        await service.run_until_error(handler, blocking=kind == "context manager", attempts=1)
     assert orders.read_positions() == {0: 0}
 
 
