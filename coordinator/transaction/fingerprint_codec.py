@@ -55,12 +55,14 @@ class KeyOrigin(msgspec.Struct, frozen=True, array_like=True):
         service: Its name, which `is_named` if the application chose it.
         used: Checksums of the commit's databases, or else of its brokers.
         available: Checksums of all resources of its process.
+        brokers: The brokers among those.
     """
 
     service: str
     is_named: bool
     used: frozenset[int]
     available: frozenset[int]
+    brokers: frozenset[int]
 
 
 class RowsDigest(msgspec.Struct, frozen=True, array_like=True):

@@ -6,12 +6,20 @@ import asyncio
 import math
 import subprocess
 import sys
+from contextlib import suppress
 from datetime import datetime
 
 import msgspec
 import pytest
 
-from syncpoint import ConfigurationError, Sagas, TransactionAborted
+from syncpoint import (
+    AlreadyDecided,
+    ConfigurationError,
+    Coordinator,
+    IdempotencyKeyConflict,
+    Sagas,
+    TransactionAborted,
+)
 from syncpoint.adapter import require_transaction
 from syncpoint.participants.kafka.consumer import partitions, position_rows
 from tests.support.closed_port import CLOSED_ADDRESS
@@ -149,6 +157,26 @@ async def test_invalid_ids_and_keys_become_dead_letters(orders):
     async with service, service.running(handle, attempts=1):
         await orders.expect([len(calls)])
     assert orders.query(DEAD_LETTERS) == [("ConfigurationError",)] * len(calls)
+
+
+async def test_key_of_other_service_becomes_dead_letter(orders):
+    service = ConsumingService(orders)
+    coordinator = service.coordinator
+    Sagas(coordinator, service="shipping")
+
+    async def handle(record):
+        with suppress(AlreadyDecided):
+            async with coordinator.transaction(key="event-1", propagation="requires_new"):
+                pass
+
+    await orders.produce([0])
+    billing = Coordinator(coordinator.log_url, cluster=coordinator.cluster, service="billing")
+    async with service, billing:
+        async with billing.transaction(key="event-1"):
+            pass
+        async with service.running(handle, attempts=1):
+            await until(lambda: orders.query(DEAD_LETTERS))
+    assert orders.query(DEAD_LETTERS) == [(IdempotencyKeyConflict.__name__,)]
 
 
 async def invert(data):

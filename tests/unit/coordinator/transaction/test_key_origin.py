@@ -32,8 +32,8 @@ pytestmark = virtual_clock
 async def start():
     """Open a service from text such as "billing db=a", where `a` is the participant's store.
 
-    Store `k` is a broker. The work does not use a participant whose name is `idle`. A name that
-    ends in ".py" is a default, which the application has not set.
+    Store `k` is a broker. The work does not use a participant whose name begins with `idle`. A
+    name that ends in ".py" is a default, which the application has not set.
     """
     log = f"memory:{uuid4()}"
     stores = {name: MemoryStore() for name in "abck"}
@@ -55,7 +55,7 @@ async def start():
 
 async def write(coordinator: Coordinator) -> None:
     for participant in coordinator.participants:
-        if participant.name != "idle":
+        if not participant.name.startswith("idle"):
             await participant.put("handled", True)
 
 
@@ -86,10 +86,14 @@ OTHER_SERVICES = [
     ("main.py db=a events=k", "main.py db=b events=k"),
     ("billing.py db=a idle=c", "shipping.py shared=c"),
     ("billing.py events=k", "shipping.py db=b"),
+    ("main.py db=a events=k", "main.py events=k"),
+    ("main.py db=a", "main.py"),
 ]
 OTHER_SERVICES_BY_ORIGIN_ONLY = [
     ("billing", "shipping"),
     ("main.py idle=a", "main.py idle=b"),
+    ("billing.py idle=a events=k", "shipping.py idle=b events=k"),
+    ("billing.py idle=a idle_events=k", "shipping.py idle=b events=k"),
     ("main.py db=a shared=c", "main.py db=b shared=c"),
 ]
 SAME_SERVICE = [
@@ -102,6 +106,8 @@ SAME_SERVICE = [
     ("web.py db=a", "worker.py db=a added=b"),
     ("web.py db=a added=b", "worker.py db=a"),
     ("web.py db=a events=k", "worker.py db=a cache=c"),
+    ("web.py idle=a events=k", "worker.py events=k"),
+    ("web.py events=k", "worker.py idle=a events=k"),
     ("web.py idle=a", "worker.py"),
     ("web.py", "worker.py db=a"),
 ]
