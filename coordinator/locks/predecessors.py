@@ -1,7 +1,8 @@
 """Find the commits that were made under a lock, and whose rows may still be invisible.
 
-A decision's description names its locks, so only their own commits delay them. Two kinds of commits
-name none, and are recognized by their holder instead: those of a saga's steps, and those of 0.9.0.
+A decision's description names its locks, so only their own commits delay them. A transaction in a
+saga's step lists the run in place of the locks that it holds. The commits of 0.9.0 list nothing,
+and are recognized by their process or their saga's id.
 """
 
 from __future__ import annotations
@@ -52,13 +53,16 @@ async def list_saga_commits(
     """Return the unfinished commits under lock `name`, whose last holder was a saga run."""
     # The margin is for the clocks of the saga's workers.
     first_ms = id_time_ms(TransactionId(run)) - int(engine.settings.max_timeout * 1000)
+    checksums = {checksum_lock(name), checksum_lock(run)}
     commits = []
     steps: dict[str, list[DecisionRecord]] = {}
     for record in await scan_unfinished(engine.log, first_ms, LAST_ID_MS):
-        if checksum_lock(name) in (decode_locks(record.description) or ()):
+        locks = decode_locks(record.description)
+        if locks is None:
+            if saga := decode_description(record.description).saga:
+                steps.setdefault(saga, []).append(record)
+        elif checksums.intersection(locks):
             commits.append(record)
-        elif saga := decode_description(record.description).saga:
-            steps.setdefault(saga, []).append(record)
     if steps and (holder := await get_run(engine.log, run)) is not None:
         commits += steps.get(holder.start.saga, [])
     return commits

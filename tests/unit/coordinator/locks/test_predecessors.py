@@ -8,9 +8,18 @@ from uuid import uuid4
 
 import pytest
 
-from syncpoint import Coordinator, LockLost, LockTimeout, OutcomeUnknown, Sagas
+from syncpoint import (
+    Coordinator,
+    LockLost,
+    LockTimeout,
+    OutcomeUnknown,
+    SagaLock,
+    Sagas,
+    TransactionAborted,
+)
 from syncpoint._operations.admin.locks import force_release, list_held_locks
 from syncpoint.coordinator.description import UNNAMED, encode_description
+from syncpoint.coordinator.locks import predecessors
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.model import Branch, Decision, Verdict, Xid
 from syncpoint.saga.core import marks
@@ -172,7 +181,12 @@ async def test_released_lock_is_acquired_with_one_read_and_one_write(bank):
 
 
 @pytest.mark.parametrize("is_related", [True, False])
-async def test_next_holder_waits_for_step_of_terminated_saga(bank, is_related):
+@pytest.mark.parametrize("lists_locks", [True, False])
+async def test_next_holder_waits_for_step_of_terminated_saga(
+    bank, monkeypatch, is_related, lists_locks
+):
+    if not lists_locks:  # as in the records of 0.9.0
+        monkeypatch.setattr(predecessors, "decode_locks", lambda _: None)
     sagas = Sagas(bank.holder, service="bank")
 
     @sagas.step(transactional=True, pivot=True)
@@ -195,6 +209,60 @@ async def test_next_holder_waits_for_step_of_terminated_saga(bank, is_related):
     else:
         await close_account(NAME, False)
         assert await bank.read_under_lock() == 100
+
+
+@pytest.mark.parametrize("is_related", [True, False])
+async def test_next_holder_waits_for_transaction_in_plain_step(bank, is_related):
+    sagas = Sagas(bank.holder, service="bank")
+
+    @sagas.step(pivot=True)
+    async def debit() -> None:
+        await bank.withdraw()
+
+    @sagas.saga
+    async def close_account(name: str, has_step: bool) -> None:
+        await sagas.lock(name)
+        if has_step:
+            await debit()
+
+    await close_account(NAME if is_related else "account/bob", True)
+    if is_related:
+        await bank.check_next_holder_waits()
+    else:
+        await close_account(NAME, False)
+        assert await bank.read_under_lock() == 100
+
+
+async def test_step_of_terminated_saga_cannot_commit_behind_the_check(bank, monkeypatch):
+    sagas = Sagas(bank.holder, service="bank")
+    locks = []
+
+    @sagas.step(harmless=True)
+    async def hang(lock: SagaLock) -> None:
+        locks.append(lock)
+        await bank.accounts.may_commit.wait()
+
+    @sagas.saga
+    async def close_account() -> None:
+        await hang(await sagas.lock(NAME))
+
+    await close_account.with_id("close-1").start()
+    await until(lambda: locks)
+    log = bank.next.engine().log
+    (run,) = (await log.sagas(None, 10)).runs
+    await intervene(log, run.start.saga, lambda state: marks.terminate(state, "ada", "stuck"))
+    list_commits = predecessors.list_saga_commits
+
+    async def commit_after_listing(*arguments):
+        commits = await list_commits(*arguments)
+        with pytest.raises(TransactionAborted, match=NAME):
+            async with bank.holder.transaction(timeout=1) as running:
+                running.contents.depend_on_lock(locks[0])
+                await bank.put_balance()
+        return commits
+
+    monkeypatch.setattr(predecessors, "list_saga_commits", commit_after_listing)
+    assert await bank.read_under_lock() == 100
 
 
 async def test_saga_waits_for_commit_of_previous_holder(bank):
