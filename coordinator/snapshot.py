@@ -15,6 +15,7 @@ Only step 5 makes a view valid, so safety depends on no clock. The times below p
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack
 from dataclasses import dataclass, field
@@ -50,6 +51,7 @@ from .transaction.context import (
     snapshot_block,
     wrong_context_manager,
 )
+from .transaction.deferred import check_dependency
 
 if TYPE_CHECKING:
     from .coordinator import Coordinator
@@ -535,6 +537,7 @@ class BlockingSnapshotScope(_Scope):
 
     def __enter__(self) -> None:
         ensure_no_running_loop("coordinator.blocking.snapshot()")
+        check_dependency(sys._getframe(1), "snapshot")
         with ExitStack() as stack:
             if not self._joins_test():
                 run = self._coordinator.blocking.run

@@ -1,4 +1,4 @@
-"""Recognize functions and results whose work would run only after their transaction has ended."""
+"""Recognize functions, results and blocks that defer their work beyond their transaction."""
 
 from __future__ import annotations
 
@@ -7,8 +7,11 @@ import dis
 import functools
 import inspect
 from collections.abc import AsyncIterator, Iterator
-from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType
 from typing import Any
+
+from ..errors import usage_error
+from ..runtime.frames import get_package
 
 
 @contextlib.contextmanager
@@ -31,6 +34,7 @@ DEFERRED_TYPES = frozenset(
 
 _COLLECTIONS: tuple[Any, ...] = ([], (), set(), {}, {}.values(), {}.items())
 _IN_MEMORY_TYPES = {*map(type, _COLLECTIONS), *(type(iter(each)) for each in _COLLECTIONS)}
+_IDLE_OPERATIONS = ("NOP", "POP_TOP", "STORE_FAST", "LOAD_CONST", "LOAD_DEREF", "LOAD_FAST")
 
 
 def is_generator_function(function: object) -> bool:
@@ -61,3 +65,40 @@ def is_harmless_expression(result: object, *, blocking: bool) -> bool:
     operations = [instruction.opname for instruction in dis.get_instructions(result.gi_code)]
     has_call = any(name.startswith("CALL") and "INTRINSIC" not in name for name in operations)
     return type(source) in _IN_MEMORY_TYPES and operations.count("FOR_ITER") == 1 and not has_call
+
+
+def check_dependency(frame: FrameType | None, kind: str) -> bool:
+    """Return True if a `def` dependency of FastAPI enters a block, and so may yield from it.
+
+    It runs in a copy of the request's context, so the block does not extend to the endpoint.
+
+    Args:
+        frame: The frame of the `with` statement, which may be in a helper of the dependency.
+        kind: "transaction" or "snapshot".
+
+    Raises:
+        TransactionError: The block only yields, so that no work can be inside it.
+    """
+    generators = []
+    while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:
+        generators.append(frame)
+        consumer = frame.f_back
+        frame = consumer.f_back if consumer and get_package(consumer) == "contextlib" else None
+    if not generators or frame is None or get_package(frame) != "anyio":
+        return False
+    if all(map(_yields_next, generators)):
+        raise usage_error(
+            f"the {kind} of a `def` dependency does not extend to its endpoint, whose work would "
+            f"run outside it: begin the {kind} in the endpoint, or yield the participant's "
+            "`blocking.session()` from the block"
+        )
+    return True
+
+
+def _yields_next(frame: FrameType) -> bool:
+    """Return True if a generator calls nothing before its next `yield`."""
+    for instruction in dis.get_instructions(frame.f_code):
+        is_ahead = instruction.offset > frame.f_lasti
+        if is_ahead and not instruction.opname.startswith(_IDLE_OPERATIONS):
+            return instruction.opname == "YIELD_VALUE"
+    return False

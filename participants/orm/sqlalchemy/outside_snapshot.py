@@ -7,10 +7,9 @@ yields from the block, because the endpoint runs in another context.
 
 from __future__ import annotations
 
-from functools import wraps
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from sqlalchemy import Connection, Dialect, Engine, event
+from sqlalchemy import Connection, Dialect
 from sqlalchemy.orm import Session
 
 from syncpoint.coordinator.errors import usage_error
@@ -31,23 +30,9 @@ class _Source(NamedTuple):
     dialect: Dialect | None
 
 
-def listen() -> None:
-    """Let blocks adopt the sessions and connections that are created in them. Call it once."""
-    initialize = Session.__init__
-
-    @wraps(initialize)
-    def initialize_and_adopt(self: Session, /, *args: Any, **options: Any) -> None:
-        initialize(self, *args, **options)
-        if open_snapshots:
-            _adopt(self)
-
-    # SQLAlchemy has no event for a new session.
-    Session.__init__ = initialize_and_adopt  # type: ignore[assignment, method-assign]
-    event.listen(Engine, "engine_connect", _adopt)
-
-
-def _adopt(target: Session | Connection) -> None:
-    if open_snapshots and (block := current_snapshot()) is not None:
+def adopt(target: Session | Connection) -> None:
+    """Let the current block adopt a session or connection that is created in it."""
+    if (block := current_snapshot()) is not None:
         block.adopt(target)
 
 

@@ -1,4 +1,7 @@
-"""The application's own sessions and connections read a snapshot, or raise."""
+"""The application's own sessions and connections read a snapshot, or raise.
+
+A `def` dependency of FastAPI loses the context of a transaction in the same way as a snapshot's.
+"""
 
 from __future__ import annotations
 
@@ -6,10 +9,12 @@ import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import Context
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 from fastapi import Depends, FastAPI
+from fastapi.concurrency import run_in_threadpool
 from httpx import ASGITransport, AsyncClient
 from sqlalchemy import NullPool, create_engine, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
@@ -121,6 +126,108 @@ def test_object_from_synchronous_dependency(database, kind, auto_enlist):
         assert result == 100
     else:
         assert "pass on `accounts.blocking.session()`" in str(result)
+
+
+@pytest.mark.parametrize("kind", ["snapshot", "transaction"])
+def test_block_that_a_synchronous_dependency_only_opens_is_refused(database, kind):
+    engine = connect(sqlalchemy_url(database))
+    accounts = PostgreSQL("accounts", engine, auto_enlist="strict")
+    coordinator = Coordinator("memory:", cluster="bank", participants=[accounts])
+    blocking = coordinator.blocking
+    block = partial(blocking.snapshot, accounts) if kind == "snapshot" else blocking.transaction
+    own = SimpleNamespace(source=Session(engine))
+
+    def direct():
+        with block():
+            yield own
+
+    def through_helper():
+        with contextmanager(direct)() as given:
+            try:
+                yield given
+            finally:
+                given.source.close()
+
+    def provided():
+        with block():
+            yield SimpleNamespace(source=accounts.blocking.session())
+
+    def provided_through_helper():
+        with contextmanager(direct)():
+            yield SimpleNamespace(source=accounts.blocking.session())
+
+    def endpoint():
+        with contextmanager(direct)():
+            return read(engine)
+
+    with blocking:
+        for dependency in (direct, through_helper):
+            with pytest.raises(TransactionError, match=f"the {kind} .*`def` dependency"):
+                asyncio.run(request_balance(dependency, database))
+        assert asyncio.run(run_in_threadpool(endpoint)) == 100
+        for dependency in (provided, provided_through_helper):
+            query(database, "UPDATE account SET balance = 100")
+            balance = asyncio.run(request_balance(dependency, database))
+            assert balance == (100 if kind == "snapshot" else 99)
+
+
+@pytest.mark.parametrize("auto_enlist", [False, "strict"])
+def test_write_cannot_bypass_the_transaction_of_a_synchronous_dependency(
+    database, second_database, auto_enlist
+):
+    engine, other = (connect(sqlalchemy_url(each)) for each in (database, second_database))
+    accounts = PostgreSQL("accounts", engine, auto_enlist=auto_enlist)
+    coordinator = Coordinator("memory:", cluster="bank", participants=[accounts])
+    transaction = coordinator.blocking.transaction
+
+    def plain():
+        with transaction(), Session(engine) as session:
+            yield session
+
+    def connection():
+        with transaction(), engine.connect() as source:
+            yield source
+
+    def provided():
+        with transaction():
+            yield accounts.blocking.session()
+
+    def elsewhere():
+        with transaction(), Session(other) as session:
+            yield session
+
+    def afterwards():
+        with transaction():
+            session = Session(engine)
+        with session:
+            yield session
+
+    async def take_and_fail(dependency):
+        app = FastAPI()
+        injected = Depends(dependency, scope="function")
+
+        @app.post("/")
+        def take(source=injected):
+            source.scalar(BALANCE)
+            source.execute(text(TAKE))
+            if dependency is not provided:
+                source.commit()
+            raise KeyError
+
+        async with AsyncClient(transport=ASGITransport(app), base_url="http://bank") as client:
+            await client.post("/")
+
+    refused = [plain] if auto_enlist else [plain, connection]
+    with coordinator.blocking:
+        for dependency in (plain, connection, provided, elsewhere, afterwards):
+            assert read(engine) == 100
+            with (
+                pytest.raises(TransactionError, match="not in a `def` dependency")
+                if dependency in refused
+                else pytest.raises(KeyError)
+            ):
+                asyncio.run(take_and_fail(dependency))
+    assert read(engine) == read(other) == 99
 
 
 @pytest.mark.parametrize("auto_enlist", [False, "strict"])
