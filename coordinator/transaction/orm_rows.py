@@ -49,15 +49,21 @@ class RowFinder:
                 yield from self.find(part, f"{path}.{step}")
             self._ancestors.remove(id(value))
 
-    def _list_parts(self, value: object, *, is_argument: bool) -> Iterable[tuple[object, object]]:
+    def _list_parts(self, value: Any, *, is_argument: bool) -> Iterable[tuple[object, object]]:
         if isinstance(value, dict) and (is_argument or not self._is_injected):
             keys = [("key", key) for key in value]
             return keys + [(_name_entry(key), item) for key, item in value.items()]
-        if isinstance(value, tuple) or (isinstance(value, list) and not self._is_injected):
+        if _is_tuple(value) or (isinstance(value, list) and not self._is_injected):
             return enumerate(value)
         if isinstance(value, set | frozenset) and not self._is_injected:
             return (("member", member) for member in value)
         return self._read_fields(value)
+
+
+def _is_tuple(value: object) -> bool:
+    """Return True also for a row of a SQLAlchemy result, which is not a subclass of `tuple`."""
+    result_row = getattr(sys.modules.get("sqlalchemy"), "Row", tuple)
+    return isinstance(value, (tuple, result_row))
 
 
 def _name_entry(key: object) -> str:
@@ -71,9 +77,7 @@ def identify_row(value: Any, path: str = "") -> FoundRow | None:
     if models is not None and issubclass(cls, models.Model):
         if _is_adding(value) or value.pk is None:  # `delete()` clears the primary key
             return FoundRow(path, None)
-        meta = cls._meta.concrete_model._meta
-        key = value.pk if isinstance(value.pk, tuple) else (meta.pk.to_python(value.pk),)
-        return FoundRow(path, (meta.db_table, key))
+        return FoundRow(path, _identify_django_row(cls, value.pk))
     if (cls.__module__, cls.__name__) == ("django.contrib.auth.models", "AnonymousUser"):
         return FoundRow(path, (cls.__name__, ()))
     if hasattr(cls, "_sa_class_manager"):
@@ -84,6 +88,16 @@ def identify_row(value: Any, path: str = "") -> FoundRow | None:
         table = sys.modules["sqlalchemy"].inspect(base).local_table
         return FoundRow(path, (getattr(table, "fullname", base.__name__), key))
     return None
+
+
+def _identify_django_row(model: Any, key: object) -> tuple[str, tuple[object, ...]]:
+    meta = model._meta.concrete_model._meta
+    while meta.pk in meta.parents.values():  # the row can also be loaded as its parent model
+        meta = meta.pk.related_model._meta.concrete_model._meta
+    if isinstance(key, tuple):
+        parts = zip(meta.pk_fields, key, strict=True)
+        return meta.db_table, tuple(field.to_python(part) for field, part in parts)
+    return meta.db_table, (meta.pk.to_python(key),)
 
 
 def find_related_rows(unsaved_states: Iterable[Any]) -> Iterator[FoundRow]:

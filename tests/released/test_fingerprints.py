@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from uuid import uuid4
 
 import pytest
 
@@ -198,6 +199,7 @@ settings.configure(INSTALLED_APPS=["django.contrib.auth", "django.contrib.conten
 django.setup()
 
 from django.contrib.auth.models import AnonymousUser, Group, User
+from django.db import models
 from django.utils.functional import SimpleLazyObject
 from syncpoint import Coordinator, IdempotencyKeyConflict
 
@@ -206,6 +208,22 @@ coordinator = Coordinator("sqlite:///log.db", cluster="shop")
 @coordinator.transactional(idempotency_key=lambda key, *_: key, record_result=True)
 def pay(key: str, user: object) -> str:
     return "paid"
+
+class Customer(User):
+    class Meta:
+        app_label = "auth"
+
+class Seat(models.Model):
+    pk = models.CompositePrimaryKey("show", "number")
+    show = models.UUIDField()
+    number = models.IntegerField()
+
+    class Meta:
+        app_label = "auth"
+
+def mark_saved(row):
+    row._state.adding = False
+    return row
 
 def load(model, pk):
     return model.from_db("default", ["id"], [pk])
@@ -242,3 +260,16 @@ def test_django_rows_are_compared_if_both_releases_do(v0_9_0, present, tmp_path)
     others = "new load(User, 2)", "new load(Group, 1)", "new AnonymousUser()", "new None"
     nested = "new-lazy authenticate(2)", "new-in [load(User, 2)]"
     assert call(present, *others, *nested) == {"conflict"}
+
+
+def test_django_row_is_the_same_in_each_of_its_forms(present, tmp_path):
+    show = uuid4()
+    calls = {
+        "user load(User, 1)": "paid",
+        "user mark_saved(Customer(pk=1))": "paid",
+        "user mark_saved(Customer(pk=2))": "conflict",
+        f"seat mark_saved(Seat(show='{show.hex}', number=1))": "paid",
+        f"seat mark_saved(Seat(show='{show}', number='1'))": "paid",
+        f"seat mark_saved(Seat(show='{show}', number=2))": "conflict",
+    }
+    assert run(present, "-c", DJANGO_PROGRAM, *calls, cwd=tmp_path).split() == list(calls.values())

@@ -25,7 +25,7 @@ from aiokafka.structs import ConsumerRecord
 from fastapi import Depends, FastAPI, Header, Query, Request
 from google.protobuf.wrappers_pb2 import StringValue
 from pydantic import BaseModel, Field, SecretStr
-from sqlalchemy import ForeignKey, create_engine, event, orm
+from sqlalchemy import ForeignKey, create_engine, event, orm, select
 from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, mapped_column
 from structlog.stdlib import get_logger
 
@@ -348,6 +348,22 @@ async def test_expired_and_detached_rows_are_compared_without_query(shop: Coordi
     with pytest.raises(IdempotencyKeyConflict, match="here user differs"):
         await works("a", bob)
     assert not statements
+    engine.dispose()
+
+
+async def test_rows_in_result_row_are_compared(shop: Coordinator) -> None:
+    async def work(key: str, result: Any) -> int:
+        return result.User.id
+
+    works = keyed(shop, work)
+    engine = create_engine("sqlite://")
+    Base.metadata.create_all(engine)
+    with orm.Session(engine) as session:
+        session.add_all([User(id=1), User(id=2)])
+        ann, bob = session.execute(select(User).order_by(User.id))
+        assert await works("a", ann) == await works("a", ann) == 1
+        with pytest.raises(IdempotencyKeyConflict, match="here result differs"):
+            await works("a", bob)
     engine.dispose()
 
 
