@@ -24,6 +24,7 @@ from .world import STALL_SECONDS, open_world
 
 PRELOADED = (
     "aiomysql",
+    "anyio._backends._asyncio",
     "asyncmy",
     "asyncpg",
     "django.db.backends.postgresql.base",
@@ -34,6 +35,8 @@ PRELOADED = (
     "sqlalchemy.dialects.postgresql",
     "syncpoint.coordinator.log.postgresql",
     "syncpoint.coordinator.members.kv",
+    "syncpoint.participants.http.pooled_transports",
+    "syncpoint.participants.kafka.outbox.sending.sessions",
     "syncpoint.participants.orm.django.connections",
     "syncpoint.participants.orm.sqlalchemy.auto_enlist",
     "syncpoint.participants.orm.sqlalchemy.explicit_enlist",
