@@ -14,6 +14,8 @@ import asyncio
 import hashlib
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
+from ..model import BranchId
+
 Tables = Mapping[str, Sequence[str]]
 """The names of tables, by a digest of their database's identity."""
 
@@ -67,6 +69,8 @@ class CallTables:
         self.downstream_reads = TableSet()
         """The reads of the services that it has called, which make their own declarations."""
         self.writes = TableSet()
+        self.unchanged_branches: set[BranchId] = set()
+        """The branches that prepare only to keep their row locks, including downstream ones."""
         self.readers: list[Callable[[], Awaitable[None]]] = []
         """Each adds the reads of a branch that will roll back, and so does not vote."""
         self.reload_checks: dict[str, Callable[[], bool]] = {}

@@ -256,6 +256,9 @@ class CallHandler:
             reads = transaction.tables.summarize_reads()
             writes = {} if votes.refusal else transaction.tables.writes.summarize()
             message = msgspec.structs.replace(message, reads=reads, writes=writes)
+        unchanged = transaction.tables.unchanged_branches
+        if votes.branches and all(branch.id in unchanged for branch in votes.branches):
+            message = msgspec.structs.replace(message, only_locks=True)
         if transaction.is_forwarded and votes.branches:
             message = msgspec.structs.replace(message, status=status)
         return self._signer.sign(message)

@@ -32,6 +32,7 @@ from syncpoint.coordinator.runtime.temporary_errors import FaultKind, record_fau
 from syncpoint.coordinator.transaction.remote import (
     adopt_deadlock,
     enlist_votes,
+    get_call_tables,
     register_call,
     reject_stale_read,
 )
@@ -236,7 +237,10 @@ class RemoteService:
         branches = [wire_branch.branch for wire_branch in votes.branches]
         if branches:
             enlist_votes(transaction, branches, self, votes.last)
-            transaction.savepoints.note_work(f"the writes or row locks of the service {self.name}")
+            if not votes.only_locks:
+                transaction.savepoints.note_work(f"the writes of the service {self.name}")
+            elif (tables := get_call_tables(transaction)) is not None:
+                tables.unchanged_branches.update(branch.id for branch in branches)
         reject_stale_read(transaction, call.call, votes.reads, votes.writes)
 
     def _record_unknown_outcome(

@@ -7,6 +7,8 @@ table. Locks on the root itself are ignored, because an INSERT into a partition 
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import msgspec
 
 # Oids below 16384 belong to the system's catalogs.
@@ -14,13 +16,18 @@ _LIST_TABLES = """(
 WITH held AS (
     SELECT relation, mode, coalesce(pg_partition_root(relation)::oid, relation) AS root
     FROM pg_catalog.pg_locks
-    WHERE pid = pg_backend_pid() AND locktype = 'relation' AND relation >= 16384)
-SELECT json_agg(json_build_array(
-    mode = 'RowExclusiveLock',
-    (pg_identify_object('pg_catalog.pg_class'::regclass, root, 0)).identity
-))::text
+    WHERE pid = pg_backend_pid() AND locktype = 'relation')
+SELECT json_build_array(
+    (SELECT bool_or(mode = 'RowShareLock')
+        AND bool_and(mode IN ('AccessShareLock', 'RowShareLock', 'SIReadLock')) FROM held),
+    coalesce(json_agg(json_build_array(
+        mode = 'RowExclusiveLock',
+        (pg_identify_object('pg_catalog.pg_class'::regclass, root, 0)).identity
+    )), '[]')
+)::text
 FROM held
-WHERE (SELECT relkind FROM pg_catalog.pg_class WHERE oid = relation) = 'r' AND ({}))"""
+WHERE relation >= 16384
+    AND (SELECT relkind FROM pg_catalog.pg_class WHERE oid = relation) = 'r' AND ({}))"""
 
 _IS_WRITE = "mode = 'RowExclusiveLock'"
 
@@ -48,8 +55,24 @@ WRITES = _LIST_TABLES.format(_IS_WRITE)
 READS_AND_WRITES = _LIST_TABLES.format(f"{_IS_WRITE} OR {_IS_READ}")
 
 
-def parse(value: str | None) -> tuple[list[str], list[str]]:
-    """Return the qualified names of the tables that were read, and of those that were written."""
-    locks = msgspec.json.decode(value or "[]", type=list[tuple[bool, str]])
+class UsedTables(NamedTuple):
+    """The qualified names of a branch's tables.
+
+    Attributes:
+        only_locks_rows: True if the branch has locked rows, and so must prepare, but has written
+            to no relation of any kind.
+    """
+
+    reads: list[str]
+    writes: list[str]
+    only_locks_rows: bool
+
+
+def parse(value: str) -> UsedTables:
+    """Decode the value of `WRITES` or `READS_AND_WRITES`."""
+    only_locks_rows, locks = msgspec.json.decode(
+        value, type=tuple[bool | None, list[tuple[bool, str]]]
+    )
     reads = [name for is_write, name in locks if not is_write]
-    return reads, [name for is_write, name in locks if is_write]
+    writes = [name for is_write, name in locks if is_write]
+    return UsedTables(reads, writes, bool(only_locks_rows))

@@ -188,13 +188,15 @@ class PostgresBranch:
     def _note_tables(
         self, value: str | None, server_info: PostgresServerInfo, *, precedes_reload: bool = False
     ) -> None:
-        if self._tables is not None:
+        if self._tables is not None and value is not None:
             # Only the incarnation tells apart the servers that were made from one backup.
             database = f"{server_info.identity}:{server_info.incarnation}"
-            reads, writes = table_locks.parse(value)
+            used = table_locks.parse(value)
             if precedes_reload or not self._tables.is_reloading(self._name):
-                self._tables.reads.add(database, reads)
-            self._tables.writes.add(database, writes)
+                self._tables.reads.add(database, used.reads)
+            self._tables.writes.add(database, used.writes)
+            if used.only_locks_rows and not precedes_reload:
+                self._tables.unchanged_branches.add(self.xid.branch)
 
     def _find_expected_log(self, session: AnySession) -> LogLocation | None:
         """Return the decision log that the branch can probably write to, if any."""

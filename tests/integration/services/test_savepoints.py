@@ -11,7 +11,7 @@ from syncpoint import TransactionAborted
 
 
 async def test_call_that_wrote_in_a_rolled_back_savepoint_aborts(shop):
-    with pytest.raises(TransactionAborted, match="writes or row locks of the service"):
+    with pytest.raises(TransactionAborted, match="the writes of the service"):
         async with shop.coordinator.transaction():
             connection = await shop.accounts.connection()
             async with connection.transaction(force_rollback=True):
@@ -48,4 +48,35 @@ async def test_called_service_refuses_if_its_savepoint_undid_another_task(shop):
         async with shop.coordinator.transaction():
             await shop.take()
             await shop.client.post("/lose")
+    assert await shop.settled() == (100, 100)
+
+
+LOCK_ROWS = "SELECT * FROM account FOR UPDATE"
+
+
+async def call_in_rolled_back_savepoint(shop, *statements):
+    @shop.payments.app.post("/run")
+    async def run():
+        connection = await shop.payments.ledger.connection()
+        for statement in statements:
+            await connection.execute(statement)
+
+    async with shop.coordinator.transaction():
+        connection = await shop.accounts.connection()
+        async with connection.transaction(force_rollback=True):
+            (await shop.client.post("/run")).raise_for_status()
+        await shop.take()
+
+
+async def test_call_may_lock_rows_in_a_rolled_back_savepoint(shop):
+    await call_in_rolled_back_savepoint(shop, LOCK_ROWS)
+    assert await shop.settled() == (70, 100)
+
+
+@pytest.mark.parametrize(
+    "change", ["UPDATE account SET balance = 0", "TRUNCATE account", "CREATE TABLE extra ()"]
+)
+async def test_call_that_locked_rows_and_wrote_in_a_rolled_back_savepoint_aborts(shop, change):
+    with pytest.raises(TransactionAborted, match="the writes of the service"):
+        await call_in_rolled_back_savepoint(shop, LOCK_ROWS, change)
     assert await shop.settled() == (100, 100)
