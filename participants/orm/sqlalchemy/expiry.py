@@ -95,9 +95,17 @@ def copy_loaded(state: InstanceState[Any]) -> dict[str, Any]:
 
 def skip_unchanged(session: Session) -> None:
     """Keep a flush from firing listeners for dirty objects whose values are all unchanged."""
-    for instance, values in [(each, copy_loaded(inspect(each))) for each in session.dirty]:
+    if not (dirty := session.dirty):
+        return
+    states: set[InstanceState[Any]] = set(map(inspect, dirty))
+    for state in list(states):  # expiry cascades
+        related = state.mapper.cascade_iterator("refresh-expire", state)
+        states.update(each for _, _, each, _ in related)
+    loaded = {state: copy_loaded(state) for state in states}
+    for instance in dirty:
         session.expire(instance)
-        restore_values(inspect(instance), values)
+    for state, values in loaded.items():
+        restore_values(state, values)
 
 
 def restore_values(state: InstanceState[Any], values: Mapping[str, Any]) -> None:

@@ -6,8 +6,9 @@ from contextlib import suppress
 from functools import partial
 
 import pytest
-from sqlalchemy import event
+from sqlalchemy import String, event, inspect
 from sqlalchemy.exc import PendingRollbackError
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
 from syncpoint import SagaCompensated, Sagas, TransactionAborted, TransactionError
 from syncpoint.coordinator.transaction.context import current
@@ -25,6 +26,21 @@ DISCARDS = {
     "close": lambda session: session.close(),
     "expunge": lambda session: [session.expunge(each) for each in list(session)],
 }
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Thread(Base):
+    __tablename__ = "note"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    body: Mapped[str] = mapped_column(String(20))
+    replies: Mapped[list[Thread]] = relationship(
+        primaryjoin="Thread.id < remote(foreign(Thread.id))",
+        cascade="refresh-expire",
+        viewonly=True,
+    )
 
 
 @pytest.fixture
@@ -70,6 +86,21 @@ async def test_attribute_that_keeps_its_value_is_no_change(app, session):
 
     assert (await app.run(work)).body == "first"
     assert (app.stored, flushes) == ([1, 2], [])
+
+
+@on("asyncpg", among=["asyncpg", "psycopg"])
+async def test_attribute_that_keeps_its_value_leaves_related_objects_loaded(app, session):
+    app.query("INSERT INTO note VALUES (2, 'reply')")
+    session.expire_on_commit = False
+
+    def work():
+        thread = session.get(Thread, 1)
+        (reply,) = thread.replies
+        thread.body = "first"
+        return thread, reply
+
+    _, reply = await app.run(work)
+    assert inspect(reply).dict.get("body") == "reply"
 
 
 @each_database
