@@ -125,7 +125,8 @@ async def rolled_back(
       further participant can join.
     - Its `timeout` and `attempts` are ignored, and it cannot join if it has `lock=`.
     - Its row locks last until the end of the block, also against the test's other connections.
-    - So do its `SET LOCAL` settings. If they select a tenant, a later session must select one too.
+    - So do its `SET LOCAL` settings. Under `auto_enlist`, a later call's sessions start without its
+      tenant, unless the engine's listeners set up connections. The test's own must select one.
 
     Args:
         coordinator: The coordinator that runs the transaction.

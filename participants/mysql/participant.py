@@ -335,7 +335,7 @@ class MySQL:
             is_new = self._orm_database.find_connection(transaction) is None
             return self._orm_database.connect_borrowed(transaction) if is_new else None
 
-        if self._engine is not None and self._engine.pool.dispatch.checkout:
+        if self._sqlalchemy.has_listeners("checkout") or self._sqlalchemy.has_listeners("connect"):
             self._sqlalchemy.run_listeners(transaction, lend)
         return False
 
@@ -489,7 +489,9 @@ class MySQL:
         if reader.engine is not None and reader.engine.dialect.is_async != blocking:
             from ..orm.sqlalchemy.snapshots import lend_snapshot as lend
         elif self._sqlalchemy is not None:
-            self._sqlalchemy.require_no_checkout_listeners("a driver of the snapshot's kind")
+            alternative = "a driver of the snapshot's kind"
+            self._sqlalchemy.require_no_listeners("checkout", alternative)
+            self._sqlalchemy.require_no_listeners("connect", alternative)
         await reader.open(lend)
         return reader
 

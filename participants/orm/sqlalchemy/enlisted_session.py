@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from sqlalchemy import ClauseElement, Connection, Dialect, Engine, event, inspect
 from sqlalchemy.exc import InvalidRequestError, ResourceClosedError
@@ -20,7 +20,7 @@ from syncpoint.adapter import (
 
 from . import sqlalchemy_compat
 from .after_end import forget_vote, watch_after_vote
-from .enlisted_connection import is_write_statement
+from .enlisted_connection import ConnectionGuard, is_write_statement
 from .expiry import commit_without_expiry, expire_deferred, has_pydantic_objects, load_columns
 from .handover import SessionCheckpoint
 from .savepoints import watch_open_blocks
@@ -90,9 +90,11 @@ class SessionGuard(Guard):
     def bind_to(self, connection: Connection) -> None:
         """Run all of the session's statements on one connection."""
         get_bind = self.session.get_bind
-        self.shared = guards[connection].shared
-        if guards[connection].mode is EnlistMode.STRICT:
-            guards[connection].mode = EnlistMode.PROVIDED
+        guard = cast(ConnectionGuard, guards[connection])
+        self.shared = guard.shared
+        if guard.mode is EnlistMode.STRICT:
+            guard.mode = EnlistMode.PROVIDED
+            guard.handle.is_provided = True
 
         def get_connection(*args: Any, **options: Any) -> Connection:
             engine: Engine = get_bind(*args, **options).engine

@@ -17,7 +17,7 @@ import logging
 import os
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from time import monotonic
 from typing import Any
@@ -40,6 +40,7 @@ EVICTION_PERIOD = 60.0
 DISCARD_IF_CHANGED = "syncpoint.discard_if_changed"
 """In the `info` of a connection that must not be reused if its branch changes the session."""
 _SAVED_INFO = "syncpoint.saved_info"
+_SELECT_NO_TENANT = ("sqlalchemy.engine.", "sqlalchemy.util.", "syncpoint.", "opentelemetry.")
 
 _open_pools: WeakSet[ParticipantPool] = WeakSet()
 _inherited: list[Pool | None] = []
@@ -157,10 +158,16 @@ def get_own_pool(engine: Engine) -> Pool:
 def sets_up_connections(engine: Engine) -> bool:
     """Return True if the application's code runs on each new connection, and so may send a SET."""
     listeners = (*engine.pool.dispatch.connect, *engine.dialect.dispatch.do_connect)
-    built_in = ("sqlalchemy.engine.", "sqlalchemy.util.", "syncpoint.")
-    return sqlalchemy_compat.has_custom_creator(engine.pool) or not all(
-        is_defined_in(each, *built_in) for each in listeners
-    )
+    return sqlalchemy_compat.has_custom_creator(engine.pool) or may_select_tenant(listeners)
+
+
+def starts_with_defaults(engine: Engine) -> bool:
+    """Return True if no code of the application prepares the engine's connections."""
+    return not (may_select_tenant(engine.pool.dispatch.checkout) or sets_up_connections(engine))
+
+
+def may_select_tenant(listeners: Iterable[object]) -> bool:
+    return not all(is_defined_in(each, *_SELECT_NO_TENANT) for each in listeners)
 
 
 def is_defined_in(listener: object, *packages: str) -> bool:

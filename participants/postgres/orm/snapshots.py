@@ -154,7 +154,8 @@ class PostgresReader(ORMReader):
 
     async def connection(self) -> Any:
         """Return the psycopg connection of an asynchronous block."""
-        if self._managed is not None or not self._uses_engine:
+        may_wait = self._uses_engine or self.database.must_check_listeners
+        if self._managed is not None or not may_wait:
             return self.get_connection()
         from sqlalchemy.util import greenlet_spawn
 
@@ -170,7 +171,9 @@ class PostgresReader(ORMReader):
                 proxy = lend_snapshot(self).proxy
             else:
                 alternative = "a postgresql+psycopg:// url, for the API of the snapshot"
-                self.database.load_sqlalchemy().require_no_checkout_listeners(alternative)
+                self.database.load_sqlalchemy().require_no_listeners("checkout", alternative)
+                if self.database.must_check_listeners:
+                    self.database.reject_skipped_tenant(cast(Any, self))
         with self._guard:
             self._check_open()
             if self._managed is None:

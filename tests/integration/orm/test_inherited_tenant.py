@@ -7,8 +7,10 @@ from functools import partial
 
 import pytest
 from sqlalchemy import event, text
+from sqlalchemy.util import await_only, greenlet_spawn
 
 from syncpoint import TransactionAborted, TransactionError
+from syncpoint.testing import rolled_back, rolled_back_blocking
 from tests.integration.orm.notes_app import Note, count
 from tests.integration.orm.tenant_requests import on_postgres, read_tenants, serve, write
 
@@ -116,3 +118,73 @@ async def test_tenant_from_before_the_call_is_inherited_only_once_it_is_in_effec
 async def test_provided_session_inherits_the_tenant(app):
     await app.run(lambda: (store(app, 1, SELECT_BIRCH), write(app.provide_session(), 2)))
     assert read_tenants(app) == ["birch", "birch"]
+
+
+@pytest.mark.parametrize(
+    "body", ["PERFORM set_config('app.tenant', tenant, true)", "SET LOCAL app.tenant = birch"]
+)
+async def test_session_selects_its_tenant_through_a_function(app, body):
+    app.query(
+        "CREATE OR REPLACE FUNCTION log_in(tenant text) RETURNS void LANGUAGE plpgsql "
+        f"AS $$ BEGIN {body}; END $$"
+    )
+
+    def endpoint(session, statement):
+        write(session, 1)
+        store(app, 2, statement)
+        write(session, 3)
+        session.commit()
+
+    def request(statement, session):
+        app.call(partial(endpoint, session, statement))
+
+    with pytest.raises(TransactionError, match=r"has set app\.tenant"):
+        await serve(app, partial(request, "SELECT lower('Birch')"), "ash")
+    await serve(app, partial(request, "SELECT log_in('birch')"), "ash")
+    assert read_tenants(app) == ["ash", "birch", "ash"]
+
+
+async def test_default_is_inherited_beside_the_listeners_of_opentelemetry(app):
+    def count_use(*_):
+        pass
+
+    count_use.__module__ = "opentelemetry.instrumentation.sqlalchemy.engine"
+    for name in ("connect", "checkout"):
+        event.listen(app.engine, name, count_use)
+    await app.run(lambda: (store(app, 1, "SET LOCAL app.tenant TO DEFAULT"), store(app, 2)))
+    assert read_tenants(app) == ["", ""]
+
+
+def call_rolled_back(app, body):
+    async def call_async():
+        async with rolled_back(app.coordinator):
+            return await greenlet_spawn(body)
+
+    if app.is_async:
+        return await_only(call_async())
+    with rolled_back_blocking(app.coordinator):
+        return body()
+
+
+@pytest.mark.parametrize("name", SELECTIONS)
+async def test_later_call_in_a_test_starts_without_the_tenant(app, name):
+    def read(session, *statements):
+        with session.begin():
+            for statement in statements:
+                session.execute(text(statement))
+            return session.scalar(text(f"SELECT current_setting('{name}', true)")) or ""
+
+    def inherit(session):
+        read(session, SELECTIONS[name])
+        read(app.sessions())
+
+    def test():
+        reused = app.sessions()
+        default = app.call(partial(read, reused))
+        for later in (app.sessions(), reused):
+            assert app.call(partial(read, reused, SELECTIONS[name])) != default
+            assert app.call(partial(read, later)) == default
+        with pytest.raises(TransactionError, match="has set"):
+            app.call(partial(inherit, reused))
+
+    await app.outside(partial(call_rolled_back, app, test))

@@ -10,6 +10,7 @@ import pytest
 from sqlalchemy import event, text
 from sqlalchemy.util import await_only
 
+from syncpoint import ConfigurationError
 from tests.integration.orm.notes_app import DRIVERS, count, on
 
 PAIRS = [
@@ -135,3 +136,41 @@ async def test_state_ends_if_the_function_has_the_other_api(app, statement):
 
     await (asyncio.to_thread(change_blocking) if app.is_async else change_async())
     assert await app.run(partial(read, app, "current_setting('app.tenant')")) == "ash"
+
+
+@on("psycopg", "asyncpg", "pymysql")
+async def test_state_from_a_raw_cursor_of_the_session_ends(app):
+    changes = MYSQL_CHANGES if app.is_mysql else POSTGRES_CHANGES
+    statement, is_clean = next(iter(changes.items()))
+    await app.run(lambda: app.provide_session().connection().connection.cursor().execute(statement))
+    assert await app.run(partial(read, app, is_clean))
+
+
+@pytest.mark.parametrize("driver", ["asyncpg", "psycopg2", "pymysql"])
+async def test_snapshot_does_not_skip_the_listeners_tenant(app):
+    if not app.is_mysql:
+        app.query("ALTER TABLE note ALTER body SET DEFAULT current_setting('app.tenant', true)")
+
+    def read_blocking():
+        with app.coordinator.blocking.snapshot(app.notes):
+            app.notes.blocking.connection()
+
+    with pytest.raises(ConfigurationError, match="`connect` listeners"):
+        if app.engine.driver == "psycopg2":
+            await asyncio.to_thread(read_blocking)
+        else:
+            async with app.coordinator.snapshot(app.notes):
+                await app.notes.connection()
+
+
+@on("pymysql", "asyncmy", among=["pymysql", "asyncmy", "aiomysql"])
+async def test_mysql_function_of_the_other_api_has_the_listeners_tenant(app):
+    @app.coordinator.transactional
+    async def read_async():
+        return await (await app.notes.session()).scalar(text("SELECT @tenant"))
+
+    @app.coordinator.transactional
+    def read_blocking():
+        return app.notes.blocking.session().scalar(text("SELECT @tenant"))
+
+    assert await (asyncio.to_thread(read_blocking) if app.is_async else read_async()) == "ash"
