@@ -112,7 +112,7 @@ class RunningCall:
                 if transaction.joined_functions:
                     transaction.must_abort = "a function that had joined was still running"
                 running_writers = transaction.writers - transaction.finished_tasks - {None}
-                if running_writers and not self.model.configuration.is_sync:  # not for threads
+                if running_writers:
                     transaction.must_abort = "a task that had written was still running"
                 inner.end_transaction()
 
