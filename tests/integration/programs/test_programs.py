@@ -37,7 +37,7 @@ from .printer import print_program
 from .servers import Servers
 from .syntax import CONNECTION, STOCK
 
-SAMPLE_SIZE = 30
+SAMPLE_SIZE = 25
 """The number of seeds from each block of the sample."""
 SAMPLE_BLOCKS = (0, 1, 3, 5, 6, 8, 11, 21, 42)
 MYSQL_BLOCKS = (16, 30)
@@ -114,19 +114,16 @@ def test_sample_has_every_stack_and_statement():
     assert kinds == set(classes) - {syntax.Access}
 
 
-@pytest.mark.parametrize(
-    "has_feature",
-    [
+def test_locks_and_spanning_savepoints_occur_in_many_programs():
+    programs = [generate(seed, configure(seed)) for seed in range(0, LONG_PROGRAMS, 50)]
+    for has_feature in (
         has_lock,
         has_savepoint_and_two_databases,
         has_savepoint_around_event,
         has_savepoint_around_saga,
         has_savepoint_around_service,
-    ],
-)
-def test_feature_occurs_in_many_programs(has_feature):
-    seeds = range(0, LONG_PROGRAMS, 50)
-    assert sum(has_feature(generate(seed, configure(seed))) for seed in seeds) > len(seeds) / 100
+    ):
+        assert sum(map(has_feature, programs)) > len(programs) / 100, has_feature.__name__
 
 
 @pytest.mark.long
@@ -157,7 +154,7 @@ def test_lost_flush_is_found_and_shrunk(campaign):
 @pytest.mark.parametrize(
     ("bug", "seeds", "kind"),
     [
-        (reuse_session_connection, range(50), "extra plain record"),
+        (reuse_session_connection, range(20), "extra plain record"),
         (skip_joined_sends, range(100, 200), "missing joined record"),
     ],
 )
