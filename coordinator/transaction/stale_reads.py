@@ -70,7 +70,7 @@ class CallTables:
         """The reads of the services that it has called, which make their own declarations."""
         self.writes = TableSet()
         self.unchanged_branches: set[BranchId] = set()
-        """The branches that prepare only to keep their row locks, including downstream ones."""
+        """The branches that prepare although they have no writes, including downstream ones."""
         self.readers: list[Callable[[], Awaitable[None]]] = []
         """Each adds the reads of a branch that will roll back, and so does not vote."""
         self.reload_checks: dict[str, Callable[[], bool]] = {}

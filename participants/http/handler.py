@@ -258,7 +258,7 @@ class CallHandler:
             message = msgspec.structs.replace(message, reads=reads, writes=writes)
         unchanged = transaction.tables.unchanged_branches
         if votes.branches and all(branch.id in unchanged for branch in votes.branches):
-            message = msgspec.structs.replace(message, only_locks=True)
+            message = msgspec.structs.replace(message, unchanged=True)
         if transaction.is_forwarded and votes.branches:
             message = msgspec.structs.replace(message, status=status)
         return self._signer.sign(message)

@@ -117,8 +117,8 @@ class VotesMessage(msgspec.Struct, frozen=True, omit_defaults=True):
     reads: dict[str, list[str]] = {}
     writes: dict[str, list[str]] = {}
     """The call's tables; see `stale_reads`. Release 0.9.0 neither sends nor compares them."""
-    only_locks: bool = False
-    """True if the branches hold row locks but no writes, so a savepoint need not undo them."""
+    unchanged: bool = False
+    """True if the branches have no writes, at most row locks, so no savepoint must undo them."""
 
 
 class SecondPhaseRequest(msgspec.Struct, frozen=True, omit_defaults=True):

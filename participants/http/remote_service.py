@@ -237,7 +237,7 @@ class RemoteService:
         branches = [wire_branch.branch for wire_branch in votes.branches]
         if branches:
             enlist_votes(transaction, branches, self, votes.last)
-            if not votes.only_locks:
+            if not votes.unchanged:
                 transaction.savepoints.note_work(f"the writes of the service {self.name}")
             elif (tables := get_call_tables(transaction)) is not None:
                 tables.unchanged_branches.update(branch.id for branch in branches)

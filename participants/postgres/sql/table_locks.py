@@ -18,8 +18,11 @@ WITH held AS (
     FROM pg_catalog.pg_locks
     WHERE pid = pg_backend_pid() AND locktype = 'relation')
 SELECT json_build_array(
-    (SELECT bool_or(mode = 'RowShareLock')
-        AND bool_and(mode IN ('AccessShareLock', 'RowShareLock', 'SIReadLock')) FROM held),
+    EXISTS (SELECT FROM held WHERE mode = 'RowShareLock'),
+    EXISTS (SELECT FROM held
+        WHERE mode NOT IN ('AccessShareLock', 'RowShareLock', 'SIReadLock')
+            AND (mode, (SELECT relkind FROM pg_catalog.pg_class WHERE oid = relation))
+                IS DISTINCT FROM ('RowExclusiveLock', 'S')),
     coalesce(json_agg(json_build_array(
         mode = 'RowExclusiveLock',
         (pg_identify_object('pg_catalog.pg_class'::regclass, root, 0)).identity
@@ -59,20 +62,22 @@ class UsedTables(NamedTuple):
     """The qualified names of a branch's tables.
 
     Attributes:
-        only_locks_rows: True if the branch has locked rows, and so must prepare, but has written
-            to no relation of any kind.
+        has_row_locks: True after a statement such as SELECT FOR UPDATE.
+        has_changes: True if it has written to a relation of any kind, other than by `nextval`.
+            A change of the catalogs alone, such as CREATE SCHEMA, leaves no lock.
     """
 
     reads: list[str]
     writes: list[str]
-    only_locks_rows: bool
+    has_row_locks: bool
+    has_changes: bool
 
 
 def parse(value: str) -> UsedTables:
     """Decode the value of `WRITES` or `READS_AND_WRITES`."""
-    only_locks_rows, locks = msgspec.json.decode(
-        value, type=tuple[bool | None, list[tuple[bool, str]]]
+    has_row_locks, has_changes, locks = msgspec.json.decode(
+        value, type=tuple[bool, bool, list[tuple[bool, str]]]
     )
     reads = [name for is_write, name in locks if not is_write]
     writes = [name for is_write, name in locks if is_write]
-    return UsedTables(reads, writes, bool(only_locks_rows))
+    return UsedTables(reads, writes, has_row_locks, has_changes)

@@ -195,7 +195,10 @@ class PostgresBranch:
             if precedes_reload or not self._tables.is_reloading(self._name):
                 self._tables.reads.add(database, used.reads)
             self._tables.writes.add(database, used.writes)
-            if used.only_locks_rows and not precedes_reload:
+            # Row locks and undone writes make a branch prepare. Otherwise it has changed a catalog.
+            ledger = self._context.savepoints
+            is_explained = used.has_row_locks or (ledger is not None and ledger.is_used)
+            if is_explained and not (used.has_changes or precedes_reload):
                 self._tables.unchanged_branches.add(self.xid.branch)
 
     def _find_expected_log(self, session: AnySession) -> LogLocation | None:

@@ -108,8 +108,7 @@ class Savepoint:
         effect.is_revoked = True
         if not is_covered:
             effect.circumstances.add(Circumstance.ELSEWHERE)
-            # A service prepares its branch even if its own savepoint has undone the write.
-            if effect.frame.transaction is not self.opener.transaction:
+            if effect.frame.transaction is not self.opener.transaction and not effect.is_undone:
                 self.opener.model.grounds.add(Ground.SAVEPOINT)
         elif self._is_sure_to_undo(effect):
             effect.is_undone = True

@@ -80,3 +80,16 @@ async def test_call_that_locked_rows_and_wrote_in_a_rolled_back_savepoint_aborts
     with pytest.raises(TransactionAborted, match="the writes of the service"):
         await call_in_rolled_back_savepoint(shop, LOCK_ROWS, change)
     assert await shop.settled() == (100, 100)
+
+
+async def test_call_that_undid_its_own_write_may_be_in_a_rolled_back_savepoint(shop):
+    await call_in_rolled_back_savepoint(
+        shop, "SAVEPOINT attempt", "UPDATE account SET balance = 0", "ROLLBACK TO attempt"
+    )
+    assert await shop.settled() == (70, 100)
+
+
+async def test_call_that_changed_only_the_catalog_in_a_rolled_back_savepoint_aborts(shop):
+    with pytest.raises(TransactionAborted, match="the writes of the service"):
+        await call_in_rolled_back_savepoint(shop, "CREATE SCHEMA tenant")
+    assert await shop.settled() == (100, 100)
