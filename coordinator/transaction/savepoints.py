@@ -100,6 +100,11 @@ class SavepointLedger:
         with self._lock:
             return any(self._find_block(_innermost.get()))
 
+    def is_open(self, database: str, name: str) -> bool:
+        """Return True if the server still has a savepoint."""
+        with self._lock:
+            return any((each.database, each.name) == (database, name) for each in self._open)
+
     def is_unwanted(self, block: Savepoint | None) -> bool:
         """Return True if a result of `get_block` has been rolled back since."""
         with self._lock:

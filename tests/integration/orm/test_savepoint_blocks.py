@@ -340,3 +340,24 @@ async def test_callproc_in_a_rolled_back_block_aborts(app, server):
         pytest.raises(TransactionAborted, match="cannot undo a write to notes"),
     ):
         await app.run(work)
+
+
+@on_psycopg
+@pytest.mark.parametrize("rolls_back", [False, True])
+async def test_delayed_savepoint_may_be_sent_in_a_block_of_the_connection(app, rolls_back):
+    def request():
+        with app.sessions.begin() as first, app.sessions.begin() as second:
+            outer = first.begin_nested()
+            with second.begin_nested():
+                count(second)
+                with entered(app.connect().transaction()):
+                    count(first)  # sends the outer savepoint, which this block's end destroys
+                    wait(app.connect().execute(INSERT, (2,)))
+            (outer.rollback if rolls_back else outer.commit)()
+
+    if rolls_back:
+        with pytest.raises(TransactionAborted, match="has destroyed it"):
+            await app.run(request)
+    else:
+        await app.run(request)
+    assert app.query("SELECT count(*) FROM note") == [(1 if rolls_back else 2,)]
