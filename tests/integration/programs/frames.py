@@ -254,6 +254,8 @@ class Frame:
             self.discard(handle)
 
     def discard(self, handle):
+        if self.is_late and handle.list_effects(State.PENDING):  # it had them at the return
+            self.model.grounds.add(Ground.UNFLUSHED)
         for effect in handle.list_effects(*UNCOMMITTED):
             if effect.kind != "callback":
                 effect.drop()
@@ -265,7 +267,7 @@ class Frame:
             self.send(effect)
         for effect in handle.list_effects(State.SENT):
             effect.state = State.KEPT
-        if not self.is_active:
+        if not self.is_active or handle in self.transaction.unenlisted:  # a plain commit
             self.release_settings(handle, early=True)
         for setting in self.model.settings:
             if setting.handle is handle and not setting.is_early:
@@ -378,6 +380,7 @@ class Frame:
     def on_set_tenant(self, node, _):
         handle = self.find_handle(node)
         setting = Setting(f"é{node.number}", handle, node.db, self.transaction, not self.is_active)
+        setting.task = self.task
         with self.using(handle, runs_sql=True):
             self.model.settings.append(setting)
             yield

@@ -77,6 +77,8 @@ class Savepoint:
                 continue
             if setting.db in owner.dbs and is_other_session(setting.handle, owner):
                 setting.binds_others = False
+                if setting.task is not self.opener.task:  # it undoes another task's statement
+                    self.opener.model.grounds.add(Ground.SAVEPOINT)
             elif setting.db in owner.dbs:
                 setting.release()
 

@@ -25,6 +25,7 @@ class Setting:
         is_restored: True while it takes precedence over the later settings of other sessions.
         binds_owner: False once its own session may have lost it.
         binds_others: False once the other users of its connection may have lost it.
+        task: The task or thread that has run it, or None for the function itself.
     """
 
     tenant: str
@@ -35,6 +36,7 @@ class Setting:
     is_restored: bool = True
     binds_owner: bool = False
     binds_others: bool = False
+    task: object = None
 
     def release(self):
         self.binds_owner = self.binds_others = False
