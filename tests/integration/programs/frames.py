@@ -254,7 +254,7 @@ class Frame:
             self.discard(handle)
 
     def discard(self, handle):
-        if self.is_late and handle.list_effects(State.PENDING):  # it had them at the return
+        if self.is_late and handle.list_effects(*UNCOMMITTED):  # it had them at the return
             self.model.grounds.add(Ground.UNFLUSHED)
         for effect in handle.list_effects(*UNCOMMITTED):
             if effect.kind != "callback":
@@ -684,6 +684,8 @@ class Frame:
         for handle in transaction.handles | transaction.unenlisted:
             if handle in transaction.handles and self.commits_by_itself(handle):
                 continue
+            if any(each.frame.is_late for each in handle.list_effects(State.SENT)):
+                self.model.grounds.add(Ground.UNFLUSHED)  # its task's flush may be unfinished
             for effect in handle.list_effects(State.PENDING):
                 self.model.grounds.add(Ground.UNFLUSHED)
                 is_own = effect.frame.transaction is transaction
