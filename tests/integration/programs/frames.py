@@ -418,7 +418,10 @@ class Frame:
             yield
         handle.enlisted_in = self.transaction
         if handle.is_session:  # `session()` now returns it
-            self.model.provided.setdefault((SESSION, node.db, self.transaction), handle)
+            provided = self.model.provided.setdefault((SESSION, node.db, self.transaction), handle)
+            # Another task's `session()` was waiting, and gets a session that this task closes.
+            is_shared = not (provided.is_own or self.model.configuration.auto_enlist)
+            self.model.shares_session |= is_shared and self.task is not None
 
     def on_send(self, node, execution):
         return self.producing("record", execution, db="a", details={syntax.HEADERS[node.header]})

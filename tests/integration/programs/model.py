@@ -16,7 +16,7 @@ import threading
 from collections import Counter
 
 from psycopg.transaction import OutOfOrderTransactionNesting
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy.exc import DBAPIError, InvalidRequestError
 
 from . import errors, syntax
 from .effects import (
@@ -58,6 +58,8 @@ class Model:
         self.disagreements = []
         self.is_invalid = False
         """True if the program misuses a session, as one can after the removal of a statement."""
+        self.shares_session = False
+        """True if two tasks use one session, which plain SQLAlchemy rejects too."""
 
     def disagree(self, kind, detail="", circumstances=()):
         self.disagreements.append(Disagreement(kind, frozenset(circumstances), detail))
@@ -94,6 +96,8 @@ class Model:
         if errors.is_planned(error) or errors.is_refusal(error):
             return False
         if frame.is_late:  # the transaction's end may interrupt it anywhere
+            return False
+        if self.shares_session and isinstance(error, InvalidRequestError):
             return False
         if self._has_tasks and self._is_savepoint_conflict(error):
             return False

@@ -110,7 +110,10 @@ class Savepoint:
         effect.is_revoked = True
         if not is_covered:
             effect.circumstances.add(Circumstance.ELSEWHERE)
-            if effect.frame.transaction is not self.opener.transaction and not effect.is_undone:
+            # Only on PostgreSQL can a service tell that its own savepoint has undone the write.
+            is_mysql = self.opener.model.configuration.is_mysql(effect.db)
+            is_called = effect.frame.transaction is not self.opener.transaction
+            if is_called and (is_mysql or not effect.is_undone):
                 self.opener.model.grounds.add(Ground.SAVEPOINT)
         elif self._is_sure_to_undo(effect):
             effect.is_undone = True
