@@ -1,8 +1,8 @@
 """All uses of asyncio's private names, and helpers that check those of any library before use.
 
-Transactions need only `running_loop` and `get_task_context`, which can use the public API. The rest
-serves the event loop of saga functions, which calls `verify` first. Importing this module never
-fails because a name is missing. The contract test is
+Transactions need `running_loop` and `get_task_context`, which can use the public API, and the
+functions that `callers` imports. The rest serves the event loop of saga functions, which calls
+`verify` first. Importing this module never fails because a name is missing. The contract test is
 `tests/unit/coordinator/runtime/test_asyncio_compat.py`.
 """
 
@@ -113,6 +113,16 @@ def is_sleep_callback(callback: object) -> bool:
 def awaited_future(task: asyncio.Task[Any]) -> asyncio.Future[Any] | None:
     """Return the future at which the task is suspended, if any."""
     return task._fut_waiter  # type: ignore[attr-defined, no-any-return]
+
+
+def list_callbacks(future: asyncio.Future[Any]) -> list[object]:
+    """Return the callbacks that a future will call when it is done."""
+    return [callback for callback, _ in getattr(future, "_callbacks", None) or ()]
+
+
+def get_group_owner(group: asyncio.TaskGroup) -> asyncio.Task[Any] | None:
+    """Return the task that has entered a `TaskGroup`."""
+    return getattr(group, "_parent_task", None)
 
 
 def has_cancelled_itself() -> bool:

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextvars import Context, Token
 from typing import Any
 
-from .asyncio_compat import awaited_future
+from .asyncio_compat import awaited_future, get_group_owner, list_callbacks
 
 
 def find_waiting_task(future: asyncio.Future[Any]) -> asyncio.Task[Any] | None:
@@ -21,12 +21,12 @@ def find_waiting_task(future: asyncio.Future[Any]) -> asyncio.Task[Any] | None:
     seen = {future}
     while pending:
         awaited = pending.pop()
-        for callback, _ in getattr(awaited, "_callbacks", None) or ():
+        for callback in list_callbacks(awaited):
             owner = getattr(callback, "__self__", None)
             if isinstance(owner, asyncio.Task) and awaited_future(owner) is awaited:
                 return owner
             if isinstance(owner, asyncio.TaskGroup):
-                return getattr(owner, "_parent_task", None)
+                return get_group_owner(owner)
             for outer in set(_iter_outer_futures(callback)) - seen:
                 seen.add(outer)
                 pending.append(outer)

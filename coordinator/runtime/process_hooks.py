@@ -34,7 +34,7 @@ Some hooks outlast `close()`. Python cannot remove an audit hook, so it stays an
 The fork and exit handlers stay too, and touch only Syncpoint's own state.
 
 Opening a SQL participant adds listeners to SQLAlchemy's `Engine` and `Session`, or an import hook
-that adds them once the application imports SQLAlchemy. Inside a transaction they refuse writes that
+that adds them when the application imports SQLAlchemy. Inside a transaction they refuse writes that
 were not enlisted, and query each new connection of another engine for its database. They also keep
 the SQL of each open PostgreSQL transaction for `enlist`: at most 1,000 statements and a million
 characters, and of the parameters only the names of settings. They are not removed, because

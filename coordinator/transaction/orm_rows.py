@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 MAX_DEPTH = 20
 _PLAIN_TYPES = frozenset({str, bytes, int, float, bool, type(None)})
+_COLLECTION_TYPES = frozenset({dict, list, tuple, set, frozenset})
 _is_adding = attrgetter("_state.adding")
 """Django's documented test for an object that has not been saved."""
 
@@ -41,7 +42,8 @@ class RowFinder:
         """Yield the ORM objects in a value, each with a path that is the same in every process."""
         if type(value) in _PLAIN_TYPES:
             return
-        if (row := identify_row(value, path)) is not None:
+        row = None if type(value) in _COLLECTION_TYPES else identify_row(value, path)
+        if row is not None:
             yield row
         elif id(value) not in self._ancestors and len(self._ancestors) < MAX_DEPTH:
             self._ancestors.add(id(value))
@@ -80,14 +82,22 @@ def identify_row(value: Any, path: str = "") -> FoundRow | None:
         return FoundRow(path, _identify_django_row(cls, value.pk))
     if (cls.__module__, cls.__name__) == ("django.contrib.auth.models", "AnonymousUser"):
         return FoundRow(path, (cls.__name__, ()))
-    if hasattr(cls, "_sa_class_manager"):
-        state = getattr(value, "_sa_instance_state", None)
+    if is_mapped_by_sqlalchemy(cls):
+        inspect = sys.modules["sqlalchemy"].inspect
+        state = inspect(value, raiseerr=False)
         if state is None or state.key is None:
             return FoundRow(path, None)
         base, key = state.key[:2]
-        table = sys.modules["sqlalchemy"].inspect(base).local_table
+        table = inspect(base).local_table
         return FoundRow(path, (getattr(table, "fullname", base.__name__), key))
     return None
+
+
+def is_mapped_by_sqlalchemy(cls: type) -> bool:
+    """Return True for a mapped class and its subclasses, without importing SQLAlchemy."""
+    find = getattr(sys.modules.get("sqlalchemy"), "inspect", None)
+    bases = cls.__mro__[:-1]
+    return find is not None and any(find(base, raiseerr=False) is not None for base in bases)
 
 
 def _identify_django_row(model: Any, key: object) -> tuple[str, tuple[object, ...]]:
