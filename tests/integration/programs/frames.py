@@ -132,7 +132,10 @@ class Frame:
         if node.via in PROVIDED:
             outlasts = node.via == ORM and Circumstance.IN_SERVICE not in self.circumstances
             key = (node.via, node.db, None if outlasts else self.transaction)
-            return self.model.provided.setdefault(key, Handle(node.via, node.db))
+            handle = self.model.provided.setdefault(key, Handle(node.via, node.db))
+            # `session()` returns the enlisted session, even if another task is using it.
+            self.model.shares_session |= handle.is_own and handle not in self.sessions
+            return handle
         handle = next((each for each in self.sessions if each.via == node.via), None)
         if handle is None:
             self.model.is_invalid = True
@@ -418,10 +421,7 @@ class Frame:
             yield
         handle.enlisted_in = self.transaction
         if handle.is_session:  # `session()` now returns it
-            provided = self.model.provided.setdefault((SESSION, node.db, self.transaction), handle)
-            # Another task's `session()` was waiting, and gets a session that this task closes.
-            is_shared = not (provided.is_own or self.model.configuration.auto_enlist)
-            self.model.shares_session |= is_shared and self.task is not None
+            self.model.provided.setdefault((SESSION, node.db, self.transaction), handle)
 
     def on_send(self, node, execution):
         return self.producing("record", execution, db="a", details={syntax.HEADERS[node.header]})
