@@ -18,6 +18,7 @@ from syncpoint.adapter import (
     TransactionError,
 )
 
+from ..direct_writes import get_runner
 from . import sqlalchemy_compat
 from .after_end import forget_vote, watch_after_vote
 from .enlisted_connection import ConnectionGuard, is_write_statement
@@ -38,6 +39,7 @@ from .shared_connection import (
     doom,
     refuse,
 )
+from .state import ORMConnectionState
 
 CONCURRENT_USE = "isce"
 """SQLAlchemy's error code for a session that is in the middle of another operation."""
@@ -51,6 +53,8 @@ class SessionGuard(Guard):
         checkpoint: The state that the session had before it joined, if it is the application's.
     """
 
+    preparing_runner: object = None
+    """The task or thread of its last flush, if it may hold a connection that has not joined."""
     _is_committing = False
     _write_checks: tuple[tuple[Connection, Callable[..., None]], ...] = ()
 
@@ -188,7 +192,17 @@ class SessionGuard(Guard):
         self._scope.check_after_callbacks()
         return self._scope.run(self._prepare_unless_in_use)
 
+    def _wait_for_handovers(self) -> None:
+        """Wait while another task or thread begins a branch on one of the session's connections."""
+        for connection in sqlalchemy_compat.list_session_connections(self.session):
+            if (lock := ORMConnectionState.of(connection).held) is not None:
+                with lock:
+                    pass
+
     def _prepare_unless_in_use(self) -> None:
+        if self._scope.has_earlier_connections:
+            self.preparing_runner = get_runner()
+            self._wait_for_handovers()
         try:
             self._prepare_commit()
         except InvalidRequestError as error:

@@ -362,3 +362,41 @@ async def test_deadline_names_the_session_that_has_not_joined(make, write):
         await app.outside(held.close)  # a thread cannot be cancelled
     with pytest.raises(TransactionAborted, match=f"deadline.*{FIX}"):
         await request
+
+
+@pytest.mark.parametrize("driver", ["asyncpg"])
+async def test_return_waits_while_a_task_takes_over_the_held_connection(app, monkeypatch):
+    """A failed flush would otherwise roll that connection back in the middle of the hand-over."""
+    is_handing_over = asyncio.Event()
+    is_committing = asyncio.Event()
+    hand_over = auto_enlist.hand_over_connection
+    steps = []
+
+    def hand_over_late(*args, **options):
+        is_handing_over.set()
+        await_only(is_committing.wait())
+        steps.append("hand-over")
+        return hand_over(*args, **options)
+
+    def check_out():
+        app.engine.connect().close()
+
+    def function(session, tasks):
+        current().before_commit(is_committing.set)
+        session.add(Note(id=1))
+        tasks.append(asyncio.create_task(greenlet_spawn(check_out)))
+        await_only(is_handing_over.wait())
+
+    def request():
+        tasks = []
+        with app.sessions.begin() as session:
+            count(session)
+            event.listen(session, "before_commit", lambda _: steps.append("commit"))
+            app.call(partial(function, session, tasks))
+        await_only(asyncio.wait(tasks))
+        tasks[0].exception()  # the end of the transaction may have refused its connection
+
+    monkeypatch.setattr(auto_enlist, "hand_over_connection", hand_over_late)
+    await app.outside(request)
+    assert steps[:2] == ["hand-over", "commit"]
+    assert app.stored == [1]
