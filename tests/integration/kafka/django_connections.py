@@ -85,6 +85,22 @@ async def error_in_atomic_has_advice_for_django(caller, url):
     assert "enlist" not in str(raised.value)
 
 
+async def suspended_connection_is_refused_with_its_cause(caller, url):
+    coordinator = caller.create_coordinator()
+
+    @coordinator.transactional(propagation="not_supported")
+    def send():
+        caller.events.send("orders", "suspended", connection=connection)
+
+    with (
+        coordinator.blocking,
+        pytest.raises(TransactionError, match="belongs to a suspended transaction"),
+        coordinator.blocking.transaction(timeout=PATIENCE),
+    ):
+        send()
+    assert read_values(url) == []
+
+
 async def driver_connection_of_alias_joins(caller, url):
     connection.ensure_connection()
 
@@ -125,6 +141,7 @@ def main(variant, url):
         swallowed_server_error_runs_no_commit_hook,
         *CHECKS,
         error_in_atomic_has_advice_for_django,
+        suspended_connection_is_refused_with_its_cause,
         driver_connection_of_alias_joins,
     ):
         run_blocking(check(caller, reset_database(url)))

@@ -146,6 +146,8 @@ class DjangoCaller(CallerConnection):
         try:
             with connection.cursor() as cursor:
                 cursor.execute(*bind_binary(insert, connection.Database))
+        except TransactionError:  # Syncpoint has refused the statement, or aborts the transaction
+            raise
         except Exception:
             # As after a failed save(), a block that catches this must not run `on_commit` hooks.
             if connection.in_atomic_block:
