@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ from tests.released.daemon import daemon
 from tests.released.processes import Process
 from tests.released.versions import RELEASE_0_1_0, leave_shop_unfinished, run, unpack_data
 from tests.support.servers.etcd import new_prefix
+from tests.support.servers.kafka import new_topic, read_committed
 
 COMMAND_SERVER = """
 import contextlib, io, json, sys
@@ -120,3 +122,22 @@ def test_tokens_and_audit_log_of_0_1_0_stay_usable(shop: Shop, v0_1_0: Path) -> 
         assert old_shop.json("audit", "list")[2]["action"] == "abort-many"
         old_shop.cli("audit", "verify")
     shop.cli("audit", "verify")
+
+
+async def test_outbox_of_0_1_0_is_relayed(v0_1_0, present, database, broker, tmp_path):
+    topic = new_topic(broker)
+    variables = {
+        "LEDGER_URL": database,
+        "SYNCPOINT_LOG": f"sqlite:///{tmp_path}/log.db",
+        "TOPIC": topic,
+        "KAFKA_SERVERS": broker.bootstrap_servers,
+    }
+    program = shutil.copy(RELEASE_0_1_0 / "outbox.py", tmp_path)
+    app = ("events", "--app", "outbox:coordinator")
+    run(v0_1_0, "-m", "coordinator", "outbox", "create", *app, cwd=tmp_path, variables=variables)
+    run(v0_1_0, program, cwd=tmp_path, variables=variables)
+    relay = ("-m", "syncpoint", "outbox", "relay", *app, "--once")
+    run(present, *relay, cwd=tmp_path, variables=variables)
+    (record,) = await read_committed(broker.bootstrap_servers, topic)
+    assert (record.key, record.value) == (b"key", b"left")
+    assert ("kind", b"order") in record.headers
