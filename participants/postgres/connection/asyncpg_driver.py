@@ -83,8 +83,8 @@ class AsyncpgDriver(Driver):
             return result
 
         def watched(send: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
-            if args and args[0] is reset_query and _is_reset_by_application():
-                reject_reset()  # it has rolled back, but the session stays read-only
+            if args and args[0] is reset_query:
+                check_reset()
             if not is_wanted():
                 return send(*args, **options)
             return report_success(send(*args, **options), args[0] if args else options["state"])
@@ -164,10 +164,14 @@ class AsyncpgDriver(Driver):
             self.raw.terminate()
 
 
-def _is_reset_by_application() -> bool:
-    """Return True inside `Connection.reset`, unless a pool is taking the connection back."""
+def check_reset() -> None:
+    """Raise inside `Connection.reset`, unless a pool is taking the connection back.
+
+    Call this before its query. It has rolled back by then, but the session stays read-only.
+    """
     calls = {(frame.f_globals.get("__name__"), frame.f_code.co_name) for frame in iter_frames()}
-    return ("asyncpg.connection", "reset") in calls and ("asyncpg.pool", "release") not in calls
+    if ("asyncpg.connection", "reset") in calls and ("asyncpg.pool", "release") not in calls:
+        reject_reset()
 
 
 @contextmanager

@@ -22,7 +22,7 @@ from sqlalchemy.util import greenlet_spawn
 
 from ...orm.interface import unwrap_proxy
 from ...orm.sqlalchemy import sqlalchemy_compat
-from ..connection.asyncpg_driver import AsyncpgDriver
+from ..connection.asyncpg_driver import AsyncpgDriver, check_reset
 from ..connection.driver import ConnectionState, StatementHook
 from ..sql.parameters import Parameter, inline_parameters
 from ..sql.responses import PostgresReply
@@ -100,12 +100,15 @@ class AdaptedAsyncpgDriver(AsyncpgDriver):
     def intercept(self, hook: StatementHook) -> bool:
         if not (self.merges_messages and _CAN_INTERCEPT) or self.raw.is_closed():
             return False
+        reset_query = self.raw.get_reset_query()
 
         def intercepted(send: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
             # `prepare` takes a name first. Its text counts only if that is empty, since a message
             # of the hook's would discard an unnamed statement before its execution.
             subject = (args[0] or args[1]) if args else options["state"]
             text = subject if isinstance(subject, str) else getattr(subject, "query", "")
+            if text is reset_query:
+                check_reset()
             if text is self._own_statement or (first := hook(text)) is None:
                 return send(*args, **options)
             return _send_after(first, partial(send, *args, **options))
