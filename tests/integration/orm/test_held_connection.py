@@ -215,9 +215,14 @@ async def test_session_waits_while_a_concurrent_helper_enlists_its_connection(
         steps.append("session")
         return session.scalar(text("SHOW app.tenant"))
 
+    def helper():
+        with app.sessions.begin() as other:
+            other.execute(text("SET LOCAL app.tenant TO DEFAULT"))  # the session may run first
+            other.add(Note(id=2))
+
     def endpoint(session):
         session.add(Note(id=1))
-        calls = partial(app.add, 2), partial(read_tenant, session)
+        calls = helper, partial(read_tenant, session)
         if app.is_async:
             _, tenant = await_only(asyncio.gather(*map(greenlet_spawn, calls)))
         else:

@@ -12,7 +12,7 @@ import pytest
 from sqlalchemy import NullPool, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from syncpoint import TransactionAborted
+from syncpoint import ConfigurationError, TransactionAborted
 from tests.support.participants.postgres.orm import Author, Shop, sqlalchemy_url
 
 pytestmark = [
@@ -136,6 +136,11 @@ async def test_missing_await_aborts_transaction(database: str, second_database: 
                 (await shop.accounts.session()).add(Author(name="alice"))
                 return await forget()
 
+            if name == "returned":  # the decorator sees it first
+                with pytest.raises(ConfigurationError, match="await it in the function"):
+                    await transfer()
+                assert shop.names == [[], []]
+                continue
             with pytest.raises(TransactionAborted, match=r"without `await`") as raised:
                 forgetful.kept = await transfer()
             if forgetful.own is not None:
