@@ -57,6 +57,13 @@ class Padding:
         return data.rstrip()[:-1]
 
 
+class ResultPadding(Padding):
+    """Enlarges only the result 7, so that the abort's own record still fits."""
+
+    def encode(self, data):
+        return super().encode(data) if data.startswith(b"7") else data + b"!"
+
+
 class Shop:
     def __init__(self, log, database, *more, **options):
         self.database = database
@@ -223,7 +230,7 @@ async def test_start_record_that_no_log_takes_aborts(unlimited):
 async def test_result_that_no_log_takes_aborts(kind, request, database):
     is_colocated = kind == "with the decision"
     log = f"{database}?schema=log_results" if is_colocated else new_log_url(kind, request)
-    shop = Shop(log, database, payload_codec=Padding(2**20))
+    shop = Shop(log, database, payload_codec=ResultPadding(2**20))
 
     @shop.coordinator.transactional(
         idempotency_key=lambda: "order", record_result=True, timeout=PATIENCE
