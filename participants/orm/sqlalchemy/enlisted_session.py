@@ -238,8 +238,8 @@ class SessionGuard(Guard):
         )
 
     def check_change(self) -> None:
-        """Reject another task's change in a `begin()` block that would end without a flush."""
-        if self._is_committing and sqlalchemy_compat.is_in_block(self.session):
+        """Reject another task's change after the last flush, since the commit would discard it."""
+        if self._is_committing:
             self._reject_late_statement()
 
     def _flush_late(self, *_: object, **__: object) -> None:

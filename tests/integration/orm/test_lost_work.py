@@ -306,6 +306,31 @@ async def test_task_that_changes_its_session_during_the_commit_fails(app, has_bl
     assert app.stored == []
 
 
+async def test_task_that_sets_an_attribute_during_the_commit_fails(app):
+    """The commit would expire the object, so the task's own commit() would store nothing."""
+    errors = []
+
+    def change(note):
+        try:
+            note.body = "late"
+        except TransactionError as error:
+            errors.append(str(error))
+
+    def endpoint():
+        session = app.sessions()
+        note = Note(id=1)
+        session.add(note)
+        session.commit()
+        finish = partial(copy_context().run, run_concurrently, app, partial(change, note))
+        if app.is_async:
+            context = copy_context()
+            finish = partial(asyncio.create_task, greenlet_spawn(change, note), context=context)
+        current().after_end(lambda _: finish(), first=True)
+
+    await app.run(endpoint)
+    assert errors == ["this session's transaction is committing: finish its work in the body"]
+
+
 async def test_listener_that_changes_another_flushed_session_aborts(make):
     app = await make(auto_enlist="strict")
 
