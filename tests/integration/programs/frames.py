@@ -585,6 +585,8 @@ class Frame:
         def enter_body():
             for handle in self.transaction.handles:
                 for effect in handle.list_effects(State.PENDING):
+                    if not self.commits_by_itself(handle):  # the callback's flush may be too late
+                        self.model.grounds.add(Ground.UNFLUSHED)
                     effect.earlier_tenants |= list_allowed_tenants(
                         self.model.settings, self.transaction, handle, effect.db
                     )
