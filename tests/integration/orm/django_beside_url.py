@@ -7,6 +7,7 @@ afterwards. Django is configured once in a process, so this is a program.
 from __future__ import annotations
 
 import asyncio
+import gc
 import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -183,17 +184,35 @@ def check_second_alias() -> None:
     assert read_balance() == 99
 
 
+def prepare_first_writes() -> list[Callable[[], object]]:
+    """Return writes that are each the next use of a connection that is already open."""
+    from django.db import connections
+
+    first, second, third = (connections.create_connection("default") for _ in range(3))
+    third.ensure_connection()
+    return [
+        partial(first.cursor().execute, TAKE),
+        partial(second.cursor().executemany, TAKE, [()]),
+        lambda: third.cursor().callproc("take"),
+    ]
+
+
 def main(url: str, other_url: str, when: str) -> None:
     shop = (MySQL if url.startswith("mysql") else PostgreSQL)("shop", url)
     coordinator = Coordinator("memory:", cluster="shop", participants=[shop])
     with ThreadPoolExecutor(1) as thread:
+        first_writes = []
         if when == "early":
             configure(url, other_url)
             assert read_balance() == thread.submit(read_balance).result() == 100
+            first_writes = prepare_first_writes()
+            gc.freeze()  # as a preloading server does; `gc` no longer lists these connections
         with coordinator.blocking:
             if when == "late":
                 assert "django" not in sys.modules
                 configure(url, other_url)
+            for write in first_writes:
+                assert_refused(coordinator, write)
             check_writes(coordinator, thread)
             check_correct_work(coordinator, shop)
             assert_refused(coordinator, partial(execute, TAKE))  # its enlistment has ended
