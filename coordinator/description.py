@@ -248,7 +248,7 @@ def decode_locks(data: bytes) -> tuple[int, ...] | None:
 
 
 def checksum_lock(name: str) -> int:
-    """Return the number that stands for a lock's name in a description."""
+    """Return the number that represents a lock's name in a description."""
     return zlib.crc32(name.encode())
 
 

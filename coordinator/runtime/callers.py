@@ -1,4 +1,4 @@
-"""Find the tasks that wait for a task, and tell whether a thread is still in a `Context.run` call.
+"""Find the tasks that wait for a task, and check whether a thread is still inside `Context.run`.
 
 Python has no public API for either. If its internals change, these functions find nothing.
 """

@@ -76,7 +76,7 @@ class ORMBranch(Protocol):
 
 
 class SessionWatcher(Protocol):
-    """Tells whether the statements of `connection()` and `session()` have left session state."""
+    """Detects whether the statements of `connection()` and `session()` have left session state."""
 
     def note_statement(self, statement: str, parameters: Any) -> None:
         """Record a statement. Sends nothing."""

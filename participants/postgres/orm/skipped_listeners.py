@@ -1,7 +1,7 @@
 """Find the tenant that an engine's `connect` listeners select.
 
 With an engine on asyncpg or psycopg2, `connection()` is not from the engine, and skips them. Most
-such listeners only register types, so they are judged by their effect on a connection.
+such listeners only register types, so the check is of their effect on a connection.
 """
 
 from __future__ import annotations
