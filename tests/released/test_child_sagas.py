@@ -93,3 +93,11 @@ asyncio.run(main())
 def test_parent_that_0_3_0_started_replays_with_its_rounding(v0_3_0, present, tmp_path):
     run(v0_3_0, "-c", ROUNDING, "crash", "ROUND_HALF_UP", cwd=tmp_path)
     assert run(present, "-c", ROUNDING, "finish", "ROUND_HALF_UP", cwd=tmp_path) == "0.12 None\n"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("release", ["0.4.0", "0.9.0"], indirect=True)
+def test_recorded_rounding_and_cause_are_replayed(release, present, tmp_path):
+    run(release, "-c", ROUNDING, "crash", "ROUND_HALF_UP", cwd=tmp_path)
+    result = run(present, "-c", ROUNDING, "finish", "ROUND_HALF_EVEN", cwd=tmp_path)
+    assert result == "0.13 ValueError: no carrier\n"

@@ -1,4 +1,4 @@
-"""0.9.0 continues the sagas that `check --rollback-to` passes, and reads our heartbeats."""
+"""Every kind of saga is finished after an upgrade or a rollback; 0.9.0 reads our heartbeats."""
 
 from __future__ import annotations
 
@@ -160,6 +160,12 @@ def test_0_9_0_finishes_every_kind_of_saga(shop, v0_9_0, present, tmp_path):
     shop(present, "leave", *SAGAS)
     assert check(present, tmp_path, "0.9") == {}
     assert json.loads(shop(v0_9_0, " ".join(SAGAS), *SAGAS)) == sorted(SAGAS)
+
+
+@pytest.mark.parametrize("release", ["0.5.0", "0.9.0"], indirect=True)
+def test_every_kind_of_saga_of_release_is_finished(shop, release, present):
+    shop(release, "leave", *SAGAS)
+    assert json.loads(shop(present, " ".join(SAGAS), *SAGAS)) == sorted(SAGAS)
 
 
 MEMBER = """

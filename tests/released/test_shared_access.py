@@ -49,3 +49,16 @@ def test_shared_tokens_and_audit_lines_include_those_of_0_2_0(
     assert [line["action"] for line in lines] == actions
     assert lines[2]["by"] == "ann"
     run_new("one", moved, "audit", "verify")
+
+
+@pytest.mark.parametrize("release", ["0.5.0", "0.9.0"], indirect=True)
+@pytest.mark.parametrize(
+    ("options", "allowed"),
+    [((), None), (("--no-start",), []), (("--may-start", "order"), ["order"])],
+)
+def test_token_keeps_its_limit(release, present, options, allowed, tmp_path):
+    (tmp_path / "syncpoint.toml").write_text('cluster = "shop"\nlog = "sqlite:///log.db"\n')
+    command = "-m", "syncpoint", "token"
+    run(release, *command, "create", "web", "--role", "app", *options, cwd=tmp_path)
+    (token,) = json.loads(run(present, *command, "list", "--json", cwd=tmp_path))
+    assert token.get("may_start") == allowed
