@@ -1,6 +1,6 @@
-"""Find the tasks that wait for a task, and check whether a thread is still inside `Context.run`.
+"""Find the calling task or thread, the tasks that wait for it, and the context that it is in.
 
-Python has no public API for either. If its internals change, these functions find nothing.
+Python has no public API for the last two. If its internals change, those functions find nothing.
 """
 
 from __future__ import annotations
@@ -8,11 +8,18 @@ from __future__ import annotations
 import asyncio
 import functools
 import gc
+import threading
 from collections.abc import Iterator
 from contextvars import Context, Token
 from typing import Any
 
-from .asyncio_compat import awaited_future, get_group_owner, list_callbacks
+from .asyncio_compat import awaited_future, get_group_owner, list_callbacks, running_loop
+
+
+def get_runner() -> object:
+    """Return the current task, or else the current thread."""
+    task = asyncio.current_task() if running_loop() else None
+    return task or threading.current_thread()
 
 
 def find_waiting_task(future: asyncio.Future[Any]) -> asyncio.Task[Any] | None:
