@@ -51,7 +51,7 @@ from .transaction.context import (
     snapshot_block,
     wrong_context_manager,
 )
-from .transaction.deferred import check_dependency
+from .transaction.deferred import announce_to_request, check_dependency
 
 if TYPE_CHECKING:
     from .coordinator import Coordinator
@@ -487,7 +487,9 @@ class _Scope:
         openers = {n: partial(s._open_reader, blocking=blocking) for n, s in self._sources.items()}
         return await snapshotter.take(openers, self._timeout)
 
-    def _enter(self, stack: ExitStack | AsyncExitStack, readers: Readers, blocking: bool) -> None:
+    def _enter(
+        self, stack: ExitStack | AsyncExitStack, readers: Readers, blocking: bool
+    ) -> SnapshotBlock:
         """Make the readers current, and run their optional hooks in the caller's context."""
         block = SnapshotBlock({self._sources[n]: reader for n, reader in readers.items()}, blocking)
         block.omitted = [p for p in self._coordinator.participants if p.name not in readers]
@@ -503,6 +505,7 @@ class _Scope:
                 stack.callback(reader.leave)
             if hasattr(reader, "enter"):
                 reader.enter()
+        return block
 
 
 def _leave(block: SnapshotBlock) -> None:
@@ -537,14 +540,16 @@ class BlockingSnapshotScope(_Scope):
 
     def __enter__(self) -> None:
         ensure_no_running_loop("coordinator.blocking.snapshot()")
-        check_dependency(sys._getframe(1), "snapshot")
+        is_in_dependency = check_dependency(sys._getframe(1), "snapshot")
         with ExitStack() as stack:
             if not self._joins_test():
                 run = self._coordinator.blocking.run
                 take = partial(self._take, blocking=True)
                 readers = run_or_undo(run, take, close_readers)
                 stack.callback(self._close, readers)
-                self._enter(stack, readers, blocking=True)
+                block = self._enter(stack, readers, blocking=True)
+                if is_in_dependency:
+                    announce_to_request(block)
             self._stack = stack.pop_all()
 
     def __exit__(self, kind: object, error: object, traceback: object) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import dis
 import functools
@@ -11,7 +12,10 @@ from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType
 from typing import Any
 
 from ..errors import usage_error
-from ..runtime.frames import get_package
+from ..runtime.asyncio_compat import get_task_context
+from ..runtime.callers import find_waiting_task
+from ..runtime.frames import get_package, iter_frames
+from .context import SnapshotBlock, request_snapshots
 
 
 @contextlib.contextmanager
@@ -93,6 +97,22 @@ def check_dependency(frame: FrameType | None, kind: str) -> bool:
             "`blocking.session()` from the block"
         )
     return True
+
+
+def announce_to_request(block: SnapshotBlock) -> None:
+    """Add the block of a `def` dependency to `request_snapshots` in the task of its request."""
+    # anyio has no public way from its worker thread to the task that waits for it.
+    worker = next(frame for frame in iter_frames() if get_package(frame) == "anyio")
+    future = worker.f_locals.get("future")
+
+    def announce(result: asyncio.Future[object]) -> None:
+        if (task := find_waiting_task(result)) is not None:
+            context = get_task_context(task)
+            others = (each for each in context.get(request_snapshots, ()) if each.is_open)
+            context.run(request_snapshots.set, (*others, block))
+
+    if isinstance(future, asyncio.Future):  # its result is set by a later callback
+        future.get_loop().call_soon_threadsafe(announce, future)
 
 
 def _yields_next(frame: FrameType) -> bool:

@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from functools import cache
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, NoReturn, Protocol, TypeVar
 
 from syncpoint.adapter import ConfigurationError, Participant, Transaction, TransactionError
 from syncpoint.coordinator.errors import usage_error
@@ -19,13 +19,14 @@ from syncpoint.coordinator.transaction.context import (
     SnapshotBlock,
     current_snapshot,
     get_current,
+    request_snapshots,
     snapshot_block,
 )
 from syncpoint.coordinator.transaction.tasks import record_write
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
 from syncpoint.coordinator.transaction.unawaited import AwaitTracker, EnlistmentHandle
 
-from ..sql_scanner import may_write
+from ..sql_scanner import CONTROLS, Effect, may_write, scan
 
 if TYPE_CHECKING:
     from .django.connections import DjangoAlias
@@ -269,6 +270,30 @@ def list_readers() -> list[ORMReader]:
     block = current_snapshot()
     readers = block.readers.values() if block is not None and block.is_open else ()
     return [reader for reader in readers if isinstance(reader, ORMReader)]
+
+
+def list_request_readers(statement: str, dialect: str) -> list[ORMReader]:
+    """Return the readers of the request's `def` dependencies that a query must not bypass.
+
+    Writes, and the work in a transaction or another snapshot, cannot be meant to read those.
+    """
+    blocks = [block for block in request_snapshots.get() if block.is_open]
+    if not blocks or get_current() is not None or list_readers():
+        return []
+    summary = scan(statement, dialect)
+    if summary.effect is Effect.WRITES or CONTROLS.issuperset(summary.commands):
+        return []
+    readers = (reader for block in blocks for reader in block.readers.values())
+    return [reader for reader in readers if isinstance(reader, ORMReader)]
+
+
+def reject_beside_request(subject: str, reader: ORMReader) -> NoReturn:
+    """Raise `TransactionError` for a query that would bypass one of `list_request_readers`."""
+    raise TransactionError(
+        f"{subject} would read {reader.database.participant.name} outside the snapshot of a `def` "
+        "dependency, which does not extend to the rest of its request: take the snapshot in the "
+        "endpoint, or use the session that the dependency yields"
+    )
 
 
 def reject_omitted(is_used: Callable[[Any], object]) -> None:

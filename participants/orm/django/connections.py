@@ -47,7 +47,9 @@ from ..interface import (
     get_django_alias,
     is_branch_over,
     list_readers,
+    list_request_readers,
     note_statement,
+    reject_beside_request,
     reject_omitted,
     unwrap_proxy,
 )
@@ -411,6 +413,8 @@ class _ConnectionHooks:
             return self.test_writes.execute(execute, statement, params, many, call)
         elif not self.connection.autocommit:
             self._record(statement, None if many else params)
+        if block is None and context.open_snapshots:
+            self._check_request_snapshots(str(statement))
         if block is None or block.branch is None:
             note_statement(statement, self.connection.vendor)
             result = execute(statement, params, many, call)
@@ -427,6 +431,13 @@ class _ConnectionHooks:
             raise
         block.branch.after_statement(str(statement), call["cursor"].rowcount)
         return result
+
+    def _check_request_snapshots(self, statement: str) -> None:
+        alias = self.connection.alias
+        for reader in list_request_readers(statement, self.connection.vendor):
+            is_target = get_django_alias(reader.database.participant) == alias
+            if is_target and reader.django is not self.connection:
+                reject_beside_request(f"Django's connection {alias!r}", reader)
 
     def _record(self, statement: Any, params: Any) -> None:
         """Record a statement, or a savepoint of Django, which `_Block` creates again later."""

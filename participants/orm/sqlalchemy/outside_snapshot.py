@@ -2,7 +2,8 @@
 
 A statement belongs to a `snapshot()` block if it runs in the block's context, or if the block has
 adopted its session or connection. The latter covers an object that a synchronous FastAPI dependency
-yields from the block, because the endpoint runs in another context.
+yields from the block, because the endpoint runs in another context. The other sessions of that
+request cannot query the database either.
 """
 
 from __future__ import annotations
@@ -20,7 +21,13 @@ from syncpoint.coordinator.transaction.context import (
 )
 
 from ...sql_scanner import CONTROLS, scan
-from ..interface import ORMReader, SQLDatabase, unwrap_proxy
+from ..interface import (
+    ORMReader,
+    SQLDatabase,
+    list_request_readers,
+    reject_beside_request,
+    unwrap_proxy,
+)
 from .state import ORMConnectionState
 from .targets import find_target
 
@@ -38,17 +45,19 @@ def adopt(target: Session | Connection) -> None:
 
 def check_statement(connection: Connection, statement: str) -> None:
     """Raise `TransactionError` if the statement belongs to a snapshot that it would not read."""
+    dialect = connection.dialect.name
     current = current_snapshot()
     block = current if current is not None and current.is_open else _find_adopter(connection)
-    if block is None or CONTROLS.issuperset(scan(statement, connection.dialect.name).commands):
+    if block is None:
+        if reader := _find_bypassed(list_request_readers(statement, dialect), connection):
+            reject_beside_request("this session or connection", reader)
+        return
+    if CONTROLS.issuperset(scan(statement, dialect).commands):
         return
     readers = [each for each in block.readers.values() if isinstance(each, ORMReader)]
-    if any(_reads_through(each, connection) for each in readers):
+    if (reader := _find_bypassed(readers, connection)) is None:
         return
-    sources = [_Source(each.database, each.engine and each.engine.dialect) for each in readers]
-    if (source := find_target(sources, connection.engine, connection)) is None:
-        return
-    name = source.database.participant.name
+    name = reader.database.participant.name
     session = f"{name}.blocking.session()" if block.blocking else f"await {name}.session()"
     if block is current:
         raise usage_error(
@@ -61,6 +70,15 @@ def check_statement(connection: Connection, statement: str) -> None:
         f"dependency of FastAPI, and would use {name} outside the snapshot: pass on `{session}` "
         "instead, or take the snapshot in the function that runs the queries"
     )
+
+
+def _find_bypassed(readers: list[ORMReader], connection: Connection) -> ORMReader | None:
+    """Return the reader of the connection's database, unless the connection reads a snapshot."""
+    if not readers or any(_reads_through(each, connection) for each in readers):
+        return None
+    sources = [_Source(each.database, each.engine and each.engine.dialect) for each in readers]
+    source = find_target(sources, connection.engine, connection)
+    return None if source is None else readers[sources.index(source)]
 
 
 def _find_adopter(connection: Connection) -> SnapshotBlock | None:

@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 import gc
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
 from typing import Any
@@ -169,18 +169,39 @@ def check_snapshot(coordinator: Coordinator, shop: PostgreSQL | MySQL) -> None:
             read_balance()
         assert read_balance("other") == 98
     assert read_balance() == 100
+    check_snapshot_of_dependency(coordinator, shop)
+
+
+def check_snapshot_of_dependency(coordinator: Coordinator, shop: PostgreSQL | MySQL) -> None:
+    from fastapi.concurrency import contextmanager_in_threadpool, run_in_threadpool
+
+    @contextmanager
+    def dependency() -> Iterator[int]:
+        with coordinator.blocking.snapshot(shop):
+            yield read_balance("other")
+
+    async def request() -> None:
+        with ThreadPoolExecutor(1) as thread:  # the dependency's thread may read the snapshot
+            async with contextmanager_in_threadpool(dependency()):
+                with pytest.raises(TransactionError, match="snapshot of a `def` dependency"):
+                    thread.submit(copy_context().run, read_balance).result()
+        await run_in_threadpool(read_balance)
+
+    asyncio.run(request())
 
 
 def check_second_alias() -> None:
     from syncpoint.django import participant
 
-    coordinator = Coordinator("memory:alias", cluster="shop", participants=[participant("default")])
-    with (
-        coordinator.blocking,
-        coordinator.blocking.transaction(),
-        coordinator.blocking.transaction(propagation="requires_new"),
-    ):
-        execute(TAKE, "second")
+    shop = participant("default")
+    coordinator = Coordinator("memory:alias", cluster="shop", participants=[shop])
+    with coordinator.blocking:
+        with (
+            coordinator.blocking.transaction(),
+            coordinator.blocking.transaction(propagation="requires_new"),
+        ):
+            execute(TAKE, "second")
+        check_snapshot_of_dependency(coordinator, shop)
     assert read_balance() == 99
 
 

@@ -128,6 +128,52 @@ def test_object_from_synchronous_dependency(database, kind, auto_enlist):
         assert "pass on `accounts.blocking.session()`" in str(result)
 
 
+@pytest.mark.parametrize("auto_enlist", [False, "strict"])
+def test_other_session_of_a_request_cannot_read_beside_its_snapshot(
+    database, second_database, auto_enlist
+):
+    engine, other = (connect(sqlalchemy_url(each)) for each in (database, second_database))
+    accounts = PostgreSQL("accounts", engine, auto_enlist=auto_enlist)
+    app = FastAPI()
+
+    def get_session():
+        with Session(engine) as session:
+            yield session
+
+    def get_snapshot():
+        with snapshot():
+            yield accounts.blocking.session()
+
+    def get_total():
+        with snapshot():
+            total = accounts.blocking.session().scalar(BALANCE)
+        yield total
+
+    own, in_snapshot, earlier = map(Depends, (get_session, get_snapshot, get_total))
+
+    @app.get("/report")
+    def report(session=own, view=in_snapshot):
+        session.execute(text(TAKE))
+        session.commit()
+        with pytest.raises(TransactionError, match="outside the snapshot of a `def` dependency"):
+            session.scalar(BALANCE)
+        with ThreadPoolExecutor(1) as other_request:
+            latest = other_request.submit(Context().run, read, engine).result()
+        return view.scalar(BALANCE), latest, read(other)
+
+    @app.get("/later")
+    def later(total=earlier, session=own):
+        return total, session.scalar(BALANCE)
+
+    async def request(path):
+        async with AsyncClient(transport=ASGITransport(app), base_url="http://bank") as client:
+            return (await client.get(path)).json()
+
+    with open_bank(accounts) as snapshot:
+        assert asyncio.run(request("/report")) == [100, 99, 100]
+        assert asyncio.run(request("/later")) == [99, 99]
+
+
 @pytest.mark.parametrize("kind", ["snapshot", "transaction"])
 def test_block_that_a_synchronous_dependency_only_opens_is_refused(database, kind):
     engine = connect(sqlalchemy_url(database))
