@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from typing import Protocol, runtime_checkable
 
 from ..description import checksum_lock, decode_description, decode_locks
 from ..engine.engine import TransactionEngine
@@ -16,8 +17,29 @@ from ..engine.names import NameKind
 from ..engine.visibility import LAST_ID_MS, POLL_SECONDS, RECENT_POLL_SECONDS, scan_unfinished
 from ..log.base import DecisionRecord
 from ..log.journal import get_run
-from ..model import MemberId, RunId, TransactionId, id_time_ms
+from ..model import HeldLock, MemberId, RunId, TransactionId, id_time_ms
 from ..runtime.retry import Backoff
+
+
+@runtime_checkable
+class FencingResource(Protocol):
+    """A participant that checks tokens, so that its commits under a lock may have no record."""
+
+    async def _end_former_holders(self, freed: HeldLock, deadline: float) -> bool:
+        """End the transactions whose token is at most that of `freed`.
+
+        Returns False if one still runs at `deadline`, a time on the event loop's clock.
+        """
+
+
+async def end_unrecorded(engine: TransactionEngine, freed: HeldLock, deadline: float) -> str | None:
+    """End the one-phase commits under a lock. Return a participant where one outlasts the wait."""
+    for name, participant in engine.participants.items():
+        if not isinstance(participant, FencingResource):
+            continue
+        if not await participant._end_former_holders(freed, deadline):
+            return name
+    return None
 
 
 async def list_process_commits(

@@ -61,6 +61,7 @@ from .sql.responses import (
 
 TABLES_CACHE_SECONDS = 5.0
 EVICTION_INTERVAL_SECONDS = 0.25
+LOOKUP_SECONDS = 2.0
 MAX_PURGE_INTERVAL = 3600.0
 PURGE_BATCH_SIZE = 1000
 
@@ -154,6 +155,28 @@ class PostgresFences:
                 for gid, _ in await self._execute(fence_table.evict_previous_holders_sql(held)):
                     if xid := Xid.parse(gid or ""):
                         await abort_former_holder(transaction.engine, xid)
+
+    async def end_former_holders(self, freed: HeldLock, deadline: float) -> bool:
+        """End the running transactions under a freed lock; see `FencingResource`."""
+        clock = asyncio.get_running_loop().time
+        has_found = False
+        while True:
+            try:
+                async with asyncio.timeout(LOOKUP_SECONDS):
+                    query = fence_table.former_sessions_sql(freed, terminate=False)
+                    if not await self._execute(query):
+                        return True
+                    if has_found:  # a commit in progress has had time to end
+                        await self._execute(fence_table.former_sessions_sql(freed, terminate=True))
+            except (TransactionError, TimeoutError):
+                # An outage must not delay the locks that have never used this database. A session
+                # that this role may not terminate ends by its own idle timeout.
+                if not has_found:
+                    return True
+            if has_found and clock() >= deadline:
+                return False
+            has_found = True
+            await asyncio.sleep(EVICTION_INTERVAL_SECONDS)
 
     def _unchecked_locks(
         self, transaction: RunningTransaction, entry: Enlistment, lock: LockHandle | None

@@ -128,6 +128,17 @@ def _advisory_key(lock: HeldLock) -> int:
     return (zlib.crc32(lock.name.encode()) >> 11 << _TOKEN_BITS) | (lock.token & _TOKEN_MASK)
 
 
+def former_sessions_sql(freed: HeldLock, *, terminate: bool) -> str:
+    """Return a query with a row for each session that runs under a lock's token or an older one."""
+    key = _advisory_key(freed)
+    return f"""
+SELECT {"pg_terminate_backend(pid)" if terminate else "pid"} FROM pg_locks
+ WHERE locktype = 'advisory' AND objsubid = 1 AND mode = 'ShareLock' AND pid <> 0
+   AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+   AND (classid::bigint << 32 | objid::bigint) BETWEEN {key & ~_TOKEN_MASK:d} AND {key:d}
+"""
+
+
 def evict_previous_holders_sql(locks: Sequence[HeldLock]) -> str:
     """Return the statement that ends transactions which block these locks with an older token.
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from contextvars import Context
 from typing import Any
+from unittest.mock import AsyncMock
 from urllib.parse import urlsplit
 
 import psycopg
@@ -25,6 +26,7 @@ from syncpoint import (
     TransactionAborted,
     TransactionError,
 )
+from syncpoint.coordinator.locks import predecessors
 from syncpoint.coordinator.log.base import KeyState, scan_all_records
 from syncpoint.coordinator.model import Claim, HeldLock
 from syncpoint.coordinator.runtime.scheduling import now_ms
@@ -94,6 +96,8 @@ async def test_new_holder_sees_previous_holders_changes(
 ) -> None:
     """The old one's commit is confirmed; the new one arrives before that commit is applied."""
     monkeypatch.setattr(fencing, "EVICTION_INTERVAL_SECONDS", 60)
+    # The fence row alone must suffice.
+    monkeypatch.setattr(predecessors, "end_unrecorded", AsyncMock(return_value=None))
     shop = await open_shop(level)
     (old, accounts), (new, others) = shop.first, shop.second
     stale = await acquire_expired_lock(old, "alice")
@@ -130,6 +134,36 @@ async def test_new_holder_sees_previous_holders_changes(
             pass
     with pytest.raises(LockLost):
         await stale.__aexit__(None, None, None)
+
+
+async def test_one_phase_commit_cannot_land_after_a_holder_without_token_has_read(
+    open_shop: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop = await open_shop()
+    (old, accounts), (new, others) = shop.first, shop.second
+    log, seen = old.engine().log, []
+    read_key = log.read_key
+
+    async def take_over() -> None:
+        async with new.lock("alice", wait=5), new.transaction():
+            seen.append(await read(await others.connection()))
+
+    async def read_key_and_stall(claim: Claim) -> KeyState:
+        monkeypatch.setattr(log, "read_key", read_key)
+        state = await read_key(claim)
+        await asyncio.create_task(take_over(), context=Context())
+        return state
+
+    async def withdraw() -> None:
+        stale = await acquire_expired_lock(old, "alice")
+        with suppress(TransactionError):
+            async with accounts.fenced(stale) as connection:
+                await connection.execute(SET, [77])
+                monkeypatch.setattr(log, "read_key", read_key_and_stall)
+
+    async with old.lock("bob") as unrelated, accounts.fenced(unrelated):
+        await asyncio.create_task(withdraw(), context=Context())
+    assert query(shop.url, BALANCE) == [(seen[0],)]
 
 
 async def test_new_holder_waits_for_previous_holders_prepared_branch(

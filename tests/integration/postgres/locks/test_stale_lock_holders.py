@@ -7,6 +7,7 @@ import secrets
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
 from contextvars import Context
+from unittest.mock import AsyncMock
 
 import psycopg
 import pytest
@@ -15,6 +16,7 @@ from sqlalchemy import text
 
 from syncpoint import Coordinator, LockLost, LogUnavailable, TransactionAborted
 from syncpoint._operations.admin.locks import force_release, list_held_locks
+from syncpoint.coordinator.locks import predecessors
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
 from syncpoint.participants.postgres import fencing
 from syncpoint.participants.postgres.sql import fence_table
@@ -162,7 +164,9 @@ async def test_stalled_holder_does_not_block_its_successor(start, database, requ
     assert query(database, BALANCE) == [(90,)]
 
 
-async def test_holders_without_a_common_table_take_turns(start, roles, database):
+async def test_holders_without_a_common_table_take_turns(start, roles, database, monkeypatch):
+    # The advisory lock alone must suffice.
+    monkeypatch.setattr(predecessors, "end_unrecorded", AsyncMock(return_value=None))
     (old, accounts), new = [await start(url) for url in roles]
     with pytest.raises(TransactionAborted, match="not held any more"):
         async with old.lock("alice") as lock, accounts.fenced(lock):
