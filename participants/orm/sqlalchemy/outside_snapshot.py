@@ -8,6 +8,7 @@ request cannot query the database either.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from sqlalchemy import Connection, Dialect
@@ -72,7 +73,7 @@ def check_statement(connection: Connection, statement: str) -> None:
     )
 
 
-def _find_bypassed(readers: list[ORMReader], connection: Connection) -> ORMReader | None:
+def _find_bypassed(readers: Sequence[ORMReader], connection: Connection) -> ORMReader | None:
     """Return the reader of the connection's database, unless the connection reads a snapshot."""
     if not readers or any(_reads_through(each, connection) for each in readers):
         return None
