@@ -19,7 +19,7 @@ from syncpoint.coordinator.errors import requires_extra
 
 with requires_extra("http"):
     from .asgi import TransactionMiddleware
-    from .independent_calls import declare_calls_independent
+    from .handler import declare_calls_independent
     from .participant import Services
     from .wsgi import WSGITransactionMiddleware
 
