@@ -53,8 +53,8 @@ class SessionGuard(Guard):
         checkpoint: The state that the session had before it joined, if it is the application's.
     """
 
-    preparing_runner: object = None
-    """The task or thread of its last flush, if it may hold a connection that has not joined."""
+    busy_runner: object = None
+    """The task or thread that may be rolling back its connections, which no other may take over."""
     _is_committing = False
     _write_checks: tuple[tuple[Connection, Callable[..., None]], ...] = ()
 
@@ -192,17 +192,30 @@ class SessionGuard(Guard):
         self._scope.check_after_callbacks()
         return self._scope.run(self._prepare_unless_in_use)
 
-    def _wait_for_handovers(self) -> None:
-        """Wait while another task or thread begins a branch on one of the session's connections."""
+    def _exclude_handovers(self) -> None:
+        """Keep other tasks and threads from beginning a branch on the session's connections.
+
+        If one is already doing so, wait for it.
+        """
+        self.busy_runner = get_runner()
         for connection in sqlalchemy_compat.list_session_connections(self.session):
             if (lock := ORMConnectionState.of(connection).held) is not None:
-                with lock:
-                    pass
+                lock.wait()
+
+    def _run_without_handovers(
+        self, method: Callable[..., None], *args: Any, **options: Any
+    ) -> None:
+        """Call a method that may roll back a connection from before the transaction."""
+        previous = self.busy_runner
+        try:
+            self._exclude_handovers()
+            method(*args, **options)
+        finally:
+            self.busy_runner = previous
 
     def _prepare_unless_in_use(self) -> None:
         if self._scope.has_earlier_connections:
-            self.preparing_runner = get_runner()
-            self._wait_for_handovers()
+            self._exclude_handovers()
         try:
             self._prepare_commit()
         except InvalidRequestError as error:

@@ -405,3 +405,80 @@ async def test_return_waits_while_a_task_takes_over_the_held_connection(app, mon
     await app.outside(request)
     assert steps[:2] == ["hand-over", "commit"]
     assert app.stored == [1]
+
+
+def close(session):
+    session.close()
+
+
+def fail_flush(session):
+    def reject(*_):
+        raise ZeroDivisionError
+
+    event.listen(Note, "before_insert", reject)
+    try:
+        session.add(Note(id=9))
+        with pytest.raises(ZeroDivisionError):
+            session.flush()
+    finally:
+        event.remove(Note, "before_insert", reject)
+    session.rollback()
+
+
+@pytest.mark.parametrize("driver", ["asyncpg", "psycopg_async"])
+@pytest.mark.parametrize("end", [Session.rollback, close, fail_flush])
+@pytest.mark.parametrize("pause", ["hand_over_connection", "begin_guarded"])
+async def test_session_ends_while_a_task_takes_over_its_connection(app, monkeypatch, end, pause):
+    is_paused = asyncio.Event()
+    may_resume = asyncio.Event()
+    step = getattr(auto_enlist, pause)
+
+    def run_late(*args, **options):
+        is_paused.set()
+        await_only(may_resume.wait())
+        return step(*args, **options)
+
+    def write():
+        with app.engine.begin() as connection:
+            connection.execute(text(INSERT.format(1)))
+
+    def function(session):
+        session.add(Note(id=8))
+        task = asyncio.create_task(greenlet_spawn(write))
+        await_only(is_paused.wait())
+        may_resume.set()  # it takes effect when the session first waits
+        end(session)
+        assert app.engine.pool.checkedin() == 0
+        await_only(task)
+
+    def request():
+        with app.sessions() as session:
+            count(session)
+            app.call(partial(function, session))
+
+    monkeypatch.setattr(auto_enlist, pause, run_late)
+    await app.outside(request)
+    assert app.stored == [1]
+
+
+@pytest.mark.parametrize("driver", ["asyncpg", "psycopg_async"])
+@pytest.mark.parametrize("end", [Session.rollback, close, fail_flush])
+async def test_task_does_not_take_over_a_connection_that_is_rolling_back(app, end):
+    def write():
+        with app.engine.begin() as connection:
+            connection.execute(text(INSERT.format(1)))
+
+    def function(session):
+        session.add(Note(id=8))
+        task = asyncio.create_task(greenlet_spawn(write))  # it starts during the ROLLBACK
+        end(session)
+        await_only(task)
+        assert app.engine.pool.checkedin() == 0
+
+    def request():
+        with app.sessions() as session:
+            count(session)
+            app.call(partial(function, session))
+
+    await app.outside(request)
+    assert app.stored == [1]
