@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 import socket
+import threading
 import weakref
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -16,6 +17,7 @@ from functools import lru_cache, partial
 from typing import Any
 
 import psycopg2
+import psycopg2.extras  # so that its cursor classes exist before the first `watch`
 from psycopg2 import extensions, sql
 
 from syncpoint.coordinator.errors import ConfigurationError, one_line, usage_error
@@ -51,6 +53,20 @@ REPLICATION_WARNING = re.compile(
 
 _watchers: dict[int, tuple[Callable[[], bool], Callable[[str], None]]] = {}
 """The arguments of `watch`, by the id of the connection."""
+_reporting: set[int] = set()
+"""The ids of the cursors whose running statement a subclass's method is going to report."""
+_STATEMENT_METHODS = {
+    "execute": "",
+    "executemany": "",
+    "copy_expert": "",
+    "copy_from": "COPY FROM STDIN",
+    "callproc": "CALL procedure()",  # a write, as in Django
+}
+"""The methods of a cursor that may write, each with the text to report if it receives no SQL."""
+_HAS_HOOKS = "syncpoint_has_hooks"
+_IS_IMMUTABLE = 1 << 8
+"""`Py_TPFLAGS_IMMUTABLETYPE`, the flag of a class that is written in C."""
+_hook_lock = threading.Lock()
 
 
 class Psycopg2Driver(Driver):
@@ -124,7 +140,14 @@ class Psycopg2Driver(Driver):
         return " ".join(filter(None, ("COMMIT; BEGIN", *modes)))
 
     def watch(self, is_wanted: Callable[[], bool], report: Callable[[str], None]) -> None:
-        """Replace `cursor_factory`, the only hook. Earlier cursors and other classes escape it."""
+        """Hook the subclasses of the cursor, and replace `cursor_factory` by one.
+
+        The base class and the connection's `cursor()` are written in C and cannot be changed. So a
+        cursor of the base class escapes, unless `cursor()` creates it by default from now on.
+        """
+        for cls in extensions.cursor.__subclasses__():
+            if _HAS_HOOKS not in vars(cls) and not cls.__flags__ & _IS_IMMUTABLE:
+                _hook_cursor_class(cls)
         self._own_factory = self.raw.cursor_factory
         _watchers[id(self.raw)] = is_wanted, report
         factory = self._own_factory or extensions.cursor
@@ -204,30 +227,59 @@ class Psycopg2Driver(Driver):
 @lru_cache(maxsize=100)
 def _derive_watched_cursor(cls: type) -> type:
     """Return a subclass that checks and reports the statements of a watched connection."""
+    methods = {name: _watch_method(name, _call_base(cls, name)) for name in _STATEMENT_METHODS}
+    marks = {"syncpoint_is_watched": True, _HAS_HOOKS: True}
+    return type(cls.__name__, (cls,), methods | marks)
 
-    def wrap(name: str, fixed_text: str = "") -> Callable[..., Any]:
+
+def _call_base(cls: type, name: str) -> Callable[..., Any]:
+    return lambda cursor, /, *args, **options: getattr(cls, name)(cursor, *args, **options)
+
+
+def _hook_cursor_class(cls: type) -> None:
+    """Watch the existing and future cursors of a class, whose methods stay replaced.
+
+    On a connection outside a transaction, they only call the original.
+    """
+
+    def call_next(name: str) -> Callable[..., Any]:
         def method(cursor: Any, /, *args: Any, **options: Any) -> Any:
-            watcher = _watchers.get(id(cursor.connection))
-            if watcher is not None and not cursor.connection.readonly:
-                raise usage_error(
-                    "the psycopg2 connection was changed by reset() or set_session() in a global "
-                    f"transaction, so this statement would commit on its own: {RESET_FIX}"
-                )
-            if watcher is None or not watcher[0]():
-                return getattr(cls, name)(cursor, *args, **options)
-            result = getattr(cls, name)(cursor, *args, **options)
-            query = fixed_text or (args[0] if args else options.get("query", options.get("sql")))
-            if isinstance(query, sql.Composable):
-                query = query.as_string(cursor)
-            watcher[1](query.decode("latin-1") if isinstance(query, bytes) else str(query))
-            return result
+            return getattr(super(cls, cursor), name)(*args, **options)  # type: ignore[arg-type]
 
         return method
 
-    methods = {name: wrap(name) for name in ("execute", "executemany", "copy_expert")}
-    methods["copy_from"] = wrap("copy_from", "COPY FROM STDIN")
-    methods["callproc"] = wrap("callproc", "CALL procedure()")  # a write, as in Django
-    return type(cls.__name__, (cls,), {**methods, "syncpoint_is_watched": True})
+    with _hook_lock:
+        if _HAS_HOOKS not in vars(cls):
+            for name in _STATEMENT_METHODS:
+                setattr(cls, name, _watch_method(name, vars(cls).get(name) or call_next(name)))
+            setattr(cls, _HAS_HOOKS, True)
+
+
+def _watch_method(name: str, send: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a cursor's method, so that it checks and reports its statement."""
+    fixed_text = _STATEMENT_METHODS[name]
+
+    def method(cursor: Any, /, *args: Any, **options: Any) -> Any:
+        watcher = _watchers.get(id(cursor.connection))
+        if watcher is not None and not cursor.connection.readonly:
+            raise usage_error(
+                "the psycopg2 connection was changed by reset() or set_session() in a global "
+                f"transaction, so this statement would commit on its own: {RESET_FIX}"
+            )
+        if watcher is None or not watcher[0]() or id(cursor) in _reporting:
+            return send(cursor, *args, **options)
+        _reporting.add(id(cursor))
+        try:
+            result = send(cursor, *args, **options)
+        finally:
+            _reporting.discard(id(cursor))
+        query = fixed_text or (args[0] if args else options.get("query", options.get("sql")))
+        if isinstance(query, sql.Composable):
+            query = query.as_string(cursor)
+        watcher[1](query.decode("latin-1") if isinstance(query, bytes) else str(query))
+        return result
+
+    return method
 
 
 @contextmanager

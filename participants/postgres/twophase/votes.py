@@ -40,7 +40,7 @@ from syncpoint.coordinator.model import (
 from syncpoint.coordinator.runtime.log_setup import log_branch
 from syncpoint.coordinator.stores.postgresql.sql import RECORD_FUNCTION
 
-from ..connection.driver_session import AnySession
+from ..connection.driver_session import AnySession, DriverSession
 from ..managed.base import RAW_COMMIT as RAW_COMMIT
 from ..managed.base import BranchContext
 from ..managed.base import raw_commit_reason as raw_commit_reason
@@ -249,6 +249,14 @@ def log_rejection(name: str, xid: Xid, reason: str) -> None:
     """Log why a branch cannot commit."""
     message = "{participant} cannot commit: {reason}"
     log_branch(logger, logging.DEBUG, name, xid, "refused", message, reason=reason)
+
+
+def log_reset(name: str, xid: Xid, session: DriverSession) -> None:
+    """Warn if writes may survive an abort, whose caller may get only its function's exception."""
+    if session.participant and not session.closed and session.driver.was_reset:
+        reason = "after its connection's reset(), any later statements may have been committed"
+        message = "{participant}: {reason}"
+        log_branch(logger, logging.WARNING, name, xid, "raw-commit", message, reason=reason)
 
 
 def no_vote(name: str, xid: Xid, reply: PostgresReply) -> Vote:

@@ -147,6 +147,12 @@ def reset_psycopg2(connection):
     connection.commit()
 
 
+def reset_with_cursor_factory(connection):
+    connection.reset()
+    connection.cursor(cursor_factory=RealDictCursor).execute(TAKE)
+    connection.commit()
+
+
 def make_psycopg2_writable(connection):
     connection.rollback()
     connection.set_session(readonly=False)
@@ -155,7 +161,9 @@ def make_psycopg2_writable(connection):
 
 
 @on("psycopg2", "psycopg2-session")
-@pytest.mark.parametrize("misuse", [reset_psycopg2, make_psycopg2_writable])
+@pytest.mark.parametrize(
+    "misuse", [reset_psycopg2, reset_with_cursor_factory, make_psycopg2_writable]
+)
 async def test_write_after_a_reset_of_psycopg2_raises(misuse, bank, client):
     def run(target):
         misuse(target.connection().connection.driver_connection if client.shape else target)
@@ -197,11 +205,19 @@ async def test_subclass_of_psycopg2_keeps_its_rows_and_rejects_reset(bank, datab
 
 
 @on("psycopg2")
-async def test_write_that_escapes_after_a_reset_of_psycopg2_is_reported(bank, client):
+async def test_write_that_escapes_after_a_reset_of_psycopg2_is_reported(bank, client, caplog):
     def run(connection):
         connection.reset()
-        connection.cursor(cursor_factory=RealDictCursor).execute(TAKE)
+        psycopg2.extensions.cursor(connection).execute(TAKE)
         connection.commit()
+
+    def fail(connection):
+        run(connection)
+        raise ZeroDivisionError
+
+    with pytest.raises(ZeroDivisionError):
+        await client.transfer(bank, fail)
+    assert "reset(), any later statements may have been committed" in caplog.text
 
     with pytest.raises(TransactionAborted, match=r"reset\(\).* may have been committed"):
         await client.transfer(bank, run)
