@@ -6,7 +6,8 @@ rollback makes the block's work *unwanted*, and has *undone* what the savepoint 
 ends up as only one of the two aborts the transaction.
 
 That is judged when the body has returned, because an enclosing savepoint may supply the other half,
-and because the caller must get an exception that leaves the function.
+and because the caller must get an exception that leaves the function. A query's call of a function
+is work only if that function writes. Its database is asked only if the answer matters.
 """
 
 from __future__ import annotations
@@ -17,12 +18,19 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 from weakref import ref
 
 from ..runtime.asyncio_compat import running_loop
 
 _innermost: ContextVar[Savepoint | None] = ContextVar("syncpoint_savepoint", default=None)
+
+
+class FunctionInspector(Protocol):
+    """An open branch whose queries can call functions."""
+
+    async def find_writing_functions(self, names: set[str]) -> set[str]:
+        """Return those that may have written in the branch. Call it after the body has returned."""
 
 
 class SavepointLedger:
@@ -39,6 +47,10 @@ class SavepointLedger:
     def __init__(self) -> None:
         self._open: list[Savepoint] = []
         self._lock = threading.Lock()
+        self._mismatched_calls: dict[_Work, None] = {}
+        """Like `_mismatch`, for the calls of functions that may only read."""
+        self.inspectors: dict[str, ref[FunctionInspector]] = {}
+        """The branch of each database. It may refer to the transaction."""
 
     def enter_block(self) -> Savepoint:
         """Begin a block whose savepoints are sent later, or never. End it with `leave_block`."""
@@ -95,6 +107,25 @@ class SavepointLedger:
                 block, unwanted_by = self._find_block(_innermost.get())
                 self._keep(len(self._open), _Work(description, database, hint, block, unwanted_by))
 
+    def note_call(self, database: str, function: str) -> None:
+        """Record that a query of the calling context calls a function, which may write."""
+        description = f"a write to {database} by {function}()"
+        with self._lock:
+            block, unwanted_by = self._find_block(_innermost.get())
+            work = _Work(description, database, "", block, unwanted_by, function=function)
+            self._keep(len(self._open), work)
+
+    async def inspect_calls(self) -> None:
+        """Let `find_problem` consider the calls that would be a problem if they have written."""
+        with self._lock:
+            pending = (work for each in self._open for work in each.work if work.is_mismatched)
+            calls = [work for work in (*self._mismatched_calls, *pending) if work.function]
+        for database, reference in list(self.inspectors.items()):
+            own = {work.function: work for work in calls if work.database == database}
+            if own and (branch := reference()) is not None:
+                for function in sorted(await branch.find_writing_functions(set(own))):
+                    self._mismatch = self._mismatch or own[function]
+
     def is_in_block(self) -> bool:
         """Return True if the calling context belongs to an open or rolled-back block."""
         with self._lock:
@@ -119,7 +150,7 @@ class SavepointLedger:
         """Return why the transaction must not commit as it is now, or None."""
         with self._lock:
             pending = (work for each in self._open for work in each.work if work.is_mismatched)
-            work = self._mismatch or next(pending, None)
+            work = self._mismatch or next((work for work in pending if not work.function), None)
         if work is None:
             return None
         if work.is_undone:
@@ -230,6 +261,8 @@ class SavepointLedger:
         """Store work that follows the first `count` open savepoints, or judge it if none."""
         if count:
             self._open[count - 1].work[work] = None
+        elif work.is_mismatched and work.function:
+            self._mismatched_calls[work] = None
         elif work.is_mismatched:
             self._mismatch = self._mismatch or work
 
@@ -263,6 +296,8 @@ class _Work(NamedTuple):
     unwanted_by: str
     """The database of the first of its blocks that was rolled back, if any."""
     is_undone: bool = False
+    function: str = ""
+    """If it is only the call of a function that may write, the name of that function."""
 
     @property
     def is_mismatched(self) -> bool:

@@ -21,6 +21,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from enum import Enum, auto
 from typing import Any, cast
+from weakref import ref
 
 from pymysql.constants import ER
 
@@ -44,6 +45,7 @@ from syncpoint.adapter import (
 from ..orm import is_retryable
 from ..orm.interface import SessionWatcher, note_statement
 from ..orm.savepoint_statements import note_sql
+from ..orm.writing_functions import find_writers
 from .database import MySQLDatabase
 from .deadlines import GRACE_SECONDS, DeadlineLocks
 from .drivers import AsyncServerSession, BlockingServerSession, Rows, ServerSession
@@ -86,6 +88,12 @@ _RESET_POOLED = (
     "RELEASE_ALL_LOCKS() < LAST_INSERT_ID(0), 2)"  # the comparison gives 0
 )
 """Makes a session idle in one statement. On a read-only server it fails, by an invalid value."""
+_READ_SOURCES = (
+    "SELECT lower(routine_name), COALESCE(routine_definition, "
+    "IF(sql_data_access = 'MODIFIES SQL DATA', 'UPDATE', '')) "
+    "FROM information_schema.routines WHERE lower(routine_name) IN ({})"
+)
+"""If the user may not read a routine's source, its declaration decides."""
 _NO_SUCH_TABLE = (1049, 1051, 1146)
 _ROLLED_BACK_BY_SERVER = (ER.XAER_RMFAIL, ER.XA_RBROLLBACK)
 
@@ -162,6 +170,7 @@ class MySQLBranch:
             raise self._explain(error) from error
         self._rollback_outcome = None
         self._last_session = self.session
+        cast(Any, self.transaction).savepoints.inspectors[self.name] = ref(self)
 
     async def _begin_pooled(self) -> None:
         pool = self._database.pool
@@ -418,6 +427,21 @@ class MySQLBranch:
             f"a statement in {self.name} {event}, which aborts the transaction: let the exception "
             "propagate, or roll back to a savepoint"
         )
+
+    async def find_writing_functions(self, names: set[str]) -> set[str]:
+        """See `FunctionInspector`. It takes `lock` itself."""
+        async with self.lock:
+            if (session := self.session) is None or self._failure is not None:
+                return set()  # the vote reports the failure
+            try:
+                if not self.has_changed_rows(await session.execute(self.counters_query)):
+                    return set()
+                return await find_writers(
+                    names, "mysql", lambda each: session.execute(_READ_SOURCES.format(each))
+                )
+            except (DatabaseUnavailable, ServerError) as error:
+                self._failure = error
+                return set()
 
     async def _end_work(self, *, prepare: bool = False) -> bool:
         """Send XA END, and return True if the branch has written.

@@ -33,6 +33,8 @@ def note_sql(ledger: SavepointLedger, database: str, text: str, dialect: str) ->
     for command, name in _list_effects(text, dialect):
         if command == "write":
             note_write(ledger, database)
+        elif command == "call":
+            ledger.note_call(database, name)
         elif command == "savepoint":
             has_block = name != SESSION_SAVEPOINT and not is_for_session.get()
             ledger.set_savepoint(database, name, has_block=has_block)
@@ -51,13 +53,19 @@ def note_write(ledger: SavepointLedger, database: str) -> None:
 
 @cache_by_text
 def _list_effects(text: str, dialect: str, /) -> tuple[tuple[str, str], ...]:
-    """Return each write and each command on a savepoint, with the name of the latter."""
+    """Return each write, and each call or command on a savepoint with its name."""
     if _FENCE_CHECK.match(text):
         return ()
     commands = scan(text, dialect).commands
     if len(commands) > 1 or commands == ("copy",) or _MAY_CONTROL.search(text):
         return tuple(_split_effects(text, dialect))
-    return (("write", ""),) if may_write(text, dialect) else ()
+    return _list_work(text, dialect)
+
+
+def _list_work(statement: str, dialect: str) -> tuple[tuple[str, str], ...]:
+    if may_write(statement, dialect):
+        return (("write", ""),)
+    return tuple(("call", name) for name in sorted(scan(statement, dialect).calls))
 
 
 def _split_effects(text: str, dialect: str) -> Iterator[tuple[str, str]]:
@@ -71,5 +79,4 @@ def _split_effects(text: str, dialect: str) -> Iterator[tuple[str, str]]:
                 if words[0] == "(" and may_write(" ".join(words), dialect):
                     yield "write", ""
             case _:
-                if may_write(" ".join(tokens), dialect):
-                    yield "write", ""
+                yield from _list_work(" ".join(tokens), dialect)

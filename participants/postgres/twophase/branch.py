@@ -18,9 +18,10 @@ the connection, which may be the user's.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import TypeVar
+from weakref import ref
 
 from syncpoint.coordinator.errors import ProtocolError, TransactionAborted, TransactionError
 from syncpoint.coordinator.model import (
@@ -37,11 +38,13 @@ from syncpoint.coordinator.runtime.scheduling import Mutex, get_deadline_timer
 from syncpoint.coordinator.transaction.stale_reads import CallTables
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
+from ...orm.writing_functions import find_writers
 from ..connection.driver_session import AnySession, CommitGuard, DriverSession
 from ..connection.server_connection import RESPONSE_TIMEOUT, ServerConnection
 from ..managed.base import BranchContext
 from ..managed.external import AnyManagedConnection
 from ..sql import statements, table_locks, time_limits, unpreparable
+from ..sql.function_sources import READ_SOURCES
 from ..sql.responses import (
     DatabaseUnavailable,
     PostgresReply,
@@ -116,6 +119,8 @@ class PostgresBranch:
         self._release_task: asyncio.Task[None] | None = None
         """Kept because the event loop holds only weak references to its tasks."""
         self._extension_task: asyncio.Task[None] | None = None
+        if context.savepoints is not None:
+            context.savepoints.inspectors[self._name] = ref(self)
 
     async def begin(
         self,
@@ -503,6 +508,17 @@ class PostgresBranch:
                 return False  # it is unused, or the vote reports the failure
             reply = await session.execute(unprepared.HAS_XID)
             return reply.succeeded and reply.rows[0][0] == "t"
+
+    async def find_writing_functions(self, names: set[str]) -> set[str]:
+        """Invalidate the user's connection; see `FunctionInspector`."""
+        async with self.lock:
+            if not self._connection.end() or (session := self._connection.session) is None:
+                return set()  # the vote reports the failure, as it does that of the query
+
+            async def read(literals: str) -> Sequence[Sequence[str | None]]:
+                return (await session.execute(READ_SOURCES.format(literals).encode())).rows
+
+            return await find_writers(names, "postgresql", read)
 
     async def _can_record_decision(
         self, session: AnySession, log_location: LogLocation, *, is_checked: bool = True
@@ -930,6 +946,8 @@ class PostgresBranch:
     async def roll_back(self) -> None:
         """Send ROLLBACK if the session is idle; otherwise close it, which also rolls back."""
         self._connection.end()  # first, so that no statement of the user can follow the ROLLBACK
+        if isinstance(session := self._connection.session, DriverSession):
+            votes.log_reset(self._name, self.xid, session)
         await self._connection.release()
 
     def abandon(self, reason: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import contextmanager, suppress
+from functools import partial
 
 import aiomysql
 import asyncmy
@@ -156,3 +157,52 @@ async def test_savepoint_statements_can_roll_back_repeatedly(run):
 
     with pytest.raises(TransactionAborted, match="cannot undo a write to other"):
         await run(work)
+
+
+POSTGRES_FUNCTIONS = (
+    "put(k int) RETURNS int LANGUAGE sql AS 'INSERT INTO note VALUES (k, NULL) RETURNING 1'",
+    "put_too(k int) RETURNS int LANGUAGE sql RETURN put(k)",
+    "build(k int) RETURNS int LANGUAGE plpgsql AS "
+    "$$BEGIN EXECUTE 'INSERT INTO note VALUES (' || k || ')'; RETURN 1; END$$",
+    "peek(k int) RETURNS int LANGUAGE sql AS "
+    "$$SELECT id FROM note WHERE replace(body, 'a', 'b') <> 'delete' FOR UPDATE -- no insert\n$$",
+)
+MYSQL_FUNCTIONS = (
+    "put(k int) RETURNS int DETERMINISTIC BEGIN INSERT INTO note VALUES (k, NULL); RETURN 1; END",
+    "put_too(k int) RETURNS int DETERMINISTIC RETURN put(k)",
+    "hidden(k int) RETURNS int DETERMINISTIC MODIFIES SQL DATA RETURN put(k)",
+    "peek(k int) RETURNS int DETERMINISTIC "
+    "RETURN (SELECT max(id) FROM note WHERE replace(body, 'a', 'b') <> 'delete')",
+)
+
+
+@pytest.fixture
+def writers(run, server, driver):
+    """Create the functions, and return the names of those that write."""
+    is_mysql = "my" in driver
+    send = server.query if is_mysql else partial(query, server)
+    functions = MYSQL_FUNCTIONS if is_mysql else POSTGRES_FUNCTIONS
+    names = [function.partition("(")[0] for function in functions]
+    for function in functions:
+        # MySQL shows a function's source only to its definer.
+        definer = "DEFINER = app" if is_mysql and not function.startswith("hidden") else ""
+        send(f"CREATE {definer} FUNCTION {function}")
+    yield [name for name in names if name != "peek"]
+    for name in reversed(names):
+        send(f"DROP FUNCTION {name}")
+
+
+async def test_function_counts_as_a_write_only_if_it_writes(run, writers):
+    def call(function, notes, other):
+        execute(notes, NOTE.format(1))
+        with undone(notes):
+            execute(notes, "SELECT put(2)")
+        with savepoint(other):
+            execute(notes, "SELECT put(3)")
+        with undone(other):
+            execute(notes, f"SELECT abs({function}(4))")
+
+    for function in writers:
+        with pytest.raises(TransactionAborted, match=rf"undo a write to notes by {function}\(\)"):
+            await run(partial(call, function))
+    assert await run(partial(call, "peek")) == [1, 3]
