@@ -16,6 +16,8 @@ from ..sql_scanner import cache_by_text, may_write, scan, split_statements
 
 is_for_session: ContextVar[bool] = ContextVar("syncpoint.savepoint_for_session", default=False)
 """True while SQLAlchemy sends the savepoint of a block that the ledger already has."""
+is_measured: ContextVar[bool] = ContextVar("syncpoint.query_is_measured", default=False)
+"""True while a query runs whose sender asks the server whether its functions have written."""
 
 SESSION_SAVEPOINT = "syncpoint_session"
 """The savepoint of a `create_savepoint` session, which itself checks what its rollback undoes."""
@@ -34,7 +36,8 @@ def note_sql(ledger: SavepointLedger, database: str, text: str, dialect: str) ->
         if command == "write":
             note_write(ledger, database)
         elif command == "call":
-            ledger.note_call(database, name)
+            if not is_measured.get():
+                ledger.note_call(database, name)
         elif command == "savepoint":
             has_block = name != SESSION_SAVEPOINT and not is_for_session.get()
             ledger.set_savepoint(database, name, has_block=has_block)

@@ -244,7 +244,7 @@ def _hook_cursor_class(cls: type) -> None:
 
     def call_next(name: str) -> Callable[..., Any]:
         def method(cursor: Any, /, *args: Any, **options: Any) -> Any:
-            return getattr(super(cls, cursor), name)(*args, **options)  # type: ignore[arg-type]
+            return getattr(super(cls, cursor), name)(*args, **options)
 
         return method
 

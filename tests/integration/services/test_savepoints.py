@@ -93,3 +93,19 @@ async def test_call_that_changed_only_the_catalog_in_a_rolled_back_savepoint_abo
     with pytest.raises(TransactionAborted, match="the writes of the service"):
         await call_in_rolled_back_savepoint(shop, "CREATE SCHEMA tenant")
     assert await shop.settled() == (100, 100)
+
+
+async def test_called_service_refuses_if_its_savepoint_undid_another_tasks_function(shop):
+    @shop.payments.app.post("/lose")
+    async def lose():
+        connection = await shop.payments.ledger.connection()
+        await connection.execute(
+            "CREATE FUNCTION clear() RETURNS void LANGUAGE sql AS 'UPDATE account SET balance = 0'"
+        )
+        outside = copy_context()
+        async with connection.transaction(force_rollback=True):
+            await asyncio.create_task(connection.execute("SELECT clear()"), context=outside)
+
+    with pytest.raises(TransactionAborted, match="also undid a write to ledger by clear"):
+        async with shop.coordinator.transaction():
+            await shop.client.post("/lose")
