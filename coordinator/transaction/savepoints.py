@@ -12,7 +12,6 @@ is work only if that function writes. Its database is asked only if the answer m
 
 from __future__ import annotations
 
-import asyncio
 import threading
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -21,7 +20,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 from weakref import ref
 
-from ..runtime.asyncio_compat import running_loop
+from ..runtime.callers import get_runner
 
 _innermost: ContextVar[Savepoint | None] = ContextVar("syncpoint_savepoint", default=None)
 
@@ -175,7 +174,7 @@ class SavepointLedger:
 
     def _add(self, database: str, name: str | None, *, has_block: bool) -> Savepoint:
         self.is_used = True
-        savepoint = Savepoint(ref(self), database, name, has_block, _identify_runner())
+        savepoint = Savepoint(ref(self), database, name, has_block, id(get_runner()))
         if has_block:
             parent = _innermost.get()
             savepoint.unwanted_by = self._find_block(parent)[1]
@@ -229,7 +228,7 @@ class SavepointLedger:
                     work = work._replace(unwanted_by=work.unwanted_by or savepoint.database)
                 marked.append(work)
             each.work = dict.fromkeys(marked)
-        if is_marked and savepoint.runner == _identify_runner():
+        if is_marked and savepoint.runner == id(get_runner()):
             self._abandon(savepoint, inner)
 
     def _abandon(self, block: Savepoint, inner: set[Savepoint]) -> None:
@@ -277,7 +276,7 @@ class Savepoint:
     """Its name on the server, or None if it is only a block."""
     has_block: bool
     runner: int
-    """The task or thread that has set it."""
+    """The id of the task or thread that has set it."""
     parent: Savepoint | None = None
     """The enclosing block."""
     is_open: bool = True
@@ -317,7 +316,3 @@ def resume_block(block: Savepoint | None) -> Iterator[None]:
         yield
     finally:
         _innermost.reset(token)
-
-
-def _identify_runner() -> int:
-    return id(asyncio.current_task()) if running_loop() else threading.get_ident()
