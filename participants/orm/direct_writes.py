@@ -5,12 +5,8 @@ Adapters call this module, which does not import SQLAlchemy. `sqlalchemy.savepoi
 
 from __future__ import annotations
 
-import asyncio
-import threading
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar, cast
-
-from syncpoint.coordinator.runtime.asyncio_compat import running_loop
 
 from .interface import SQLDatabase
 
@@ -51,8 +47,3 @@ def send_savepoints(
     if not scope.nested_blocks:
         return None
     return cast("Awaitable[None] | None", scope.send_savepoints(database))
-
-
-def get_runner() -> object:
-    """Return the current task, or else the current thread."""
-    return asyncio.current_task() if running_loop() else threading.current_thread()

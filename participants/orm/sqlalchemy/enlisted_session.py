@@ -17,8 +17,8 @@ from sqlalchemy.orm import Mapper, Session, object_mapper
 from syncpoint.adapter import (
     TransactionError,
 )
+from syncpoint.coordinator.runtime.callers import get_runner
 
-from ..direct_writes import get_runner
 from . import sqlalchemy_compat
 from .after_end import forget_vote, watch_after_vote
 from .enlisted_connection import ConnectionGuard, is_write_statement
