@@ -25,6 +25,11 @@ _BLOCKS = "blocks of changes"
 """The key in `adapter_state` of the block in which each unflushed object was changed."""
 
 
+def list_changed(session: Session) -> tuple[Any, ...]:
+    """Return the objects that a flush would insert, delete or update."""
+    return (*session.new, *session.deleted, *filter(session.is_modified, session.dirty))
+
+
 def note_change(
     transaction: RunningTransaction, state: InstanceState[Any], *, is_new: bool
 ) -> None:
@@ -64,6 +69,6 @@ def _take_blocks(transaction: RunningTransaction, session: Session) -> list[Save
     blocks: _Blocks = transaction.adapter_state.get(_BLOCKS) or WeakKeyDictionary()
     # A change without a record precedes all savepoints, unless the session has flushed for one.
     default = get_block() if session.in_nested_transaction() else None
-    changed = (*session.new, *session.deleted, *filter(session.is_modified, session.dirty))
+    changed = list_changed(session)
     found = [blocks.pop(inspect(each), default) for each in changed]
     return transaction.savepoints.list_distinct(found)
