@@ -5,7 +5,7 @@ code that runs in its context until it ends, including the tasks and threads tha
 rollback makes the block's work *unwanted*, and has *undone* what the savepoint covers. Work that
 ends up as only one of the two aborts the transaction.
 
-That is judged when the body has returned, because an enclosing savepoint may supply the other half,
+That is checked after the body returns, because an enclosing savepoint may supply the other half,
 and because the caller must get an exception that leaves the function. A query's call of a function
 is work only if that function writes. Its database is asked only if the answer matters.
 """
@@ -41,7 +41,7 @@ class SavepointLedger:
     is_used = False
     """False until the first savepoint. Earlier work need not be noted."""
     _mismatch: _Work | None = None
-    """The first work that no open savepoint can put right."""
+    """The first work that no open savepoint can correct."""
 
     def __init__(self) -> None:
         self._open: list[Savepoint] = []
@@ -257,7 +257,7 @@ class SavepointLedger:
         savepoint.is_open = False
 
     def _keep(self, count: int, work: _Work) -> None:
-        """Store work that follows the first `count` open savepoints, or judge it if none."""
+        """Store work that follows the first `count` open savepoints, or check it if none."""
         if count:
             self._open[count - 1].work[work] = None
         elif work.is_mismatched and work.function:

@@ -194,7 +194,7 @@ class PostgresBranch:
         self, value: str | None, server_info: PostgresServerInfo, *, precedes_reload: bool = False
     ) -> None:
         if self._tables is not None and value is not None:
-            # Only the incarnation tells apart the servers that were made from one backup.
+            # Only the incarnation distinguishes servers that were restored from one backup.
             database = f"{server_info.identity}:{server_info.incarnation}"
             used = table_locks.parse(value)
             if precedes_reload or not self._tables.is_reloading(self._name):
