@@ -6,6 +6,9 @@ service collects its `CallTables` and returns them with its votes. The caller co
 
 Calls are ordered by their start. A call that misses the writes of a later one has the same result
 as if they had run in turn.
+
+An UPDATE or DELETE is no read, so that calls can change different rows. But one that finds no row
+is compared with the earlier inserts. Both are listed under their database's digest plus `NEW_ROWS`.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ Tables = Mapping[str, Sequence[str]]
 
 ANY_TABLE = "*"
 """Stands for tables whose names are too many to send."""
+NEW_ROWS = "+"
 MAX_NAMES_LENGTH = 800
 """The limit for the reads and for the writes, so that both fit in nginx's 4 KiB of headers."""
 READER_TIMEOUT = 1.0
@@ -32,9 +36,9 @@ class TableSet:
     def __init__(self) -> None:
         self._names: dict[str, set[str]] = {}
 
-    def add(self, identity: str, names: Iterable[str]) -> None:
+    def add(self, identity: str, names: Iterable[str], suffix: str = "") -> None:
         """Add tables of the database with `identity`, except for Syncpoint's own."""
-        database = hashlib.sha256(identity.encode()).hexdigest()[:8]
+        database = hashlib.sha256(identity.encode()).hexdigest()[:8] + suffix
         own = [name for name in names if not name.rpartition(".")[2].startswith("syncpoint_")]
         self.update({database: own})
 
@@ -47,7 +51,9 @@ class TableSet:
         """Return the tables, with `ANY_TABLE` for the databases whose names exceed the limit."""
         summary: dict[str, list[str]] = {}
         remaining = MAX_NAMES_LENGTH
-        for database, names in sorted(self._names.items(), key=lambda item: len(item[1])):
+        for database, names in sorted(
+            self._names.items(), key=lambda item: (item[0].endswith(NEW_ROWS), len(item[1]))
+        ):
             length = sum(len(name.encode()) + len('"",') for name in names)
             if length > remaining:
                 summary[database] = [ANY_TABLE]
@@ -133,16 +139,18 @@ class CallHistory:
             for read, reader in self._last_readers.get(database, {}).items():
                 for written, writer in self._first_writers.get(database, {}).items():
                     if writer < reader and (read == written or ANY_TABLE in (read, written)):
-                        return _explain(read, reader[1], written, writer[1])
+                        return _explain(database, read, reader[1], written, writer[1])
         return ""
 
 
-def _explain(read: str, reader: str, written: str, writer: str) -> str:
-    if read == written != ANY_TABLE:
+def _explain(database: str, read: str, reader: str, written: str, writer: str) -> str:
+    table = written if read == ANY_TABLE else read
+    subject = "a table" if table == ANY_TABLE else f"table {table}"
+    if database.endswith(NEW_ROWS):
+        problem = f"found no row to update or delete in {subject}, after an earlier call's insert"
+    elif read == written != ANY_TABLE:
         problem = f"read table {read}, which an earlier call has written"
     else:
-        table = written if read == ANY_TABLE else read
-        subject = "a table" if table == ANY_TABLE else f"table {table}"
         problem = f"may have read {subject} after an earlier call wrote it"
     # The URLs come last, because a called service shortens its reason.
     return (

@@ -42,6 +42,7 @@ from .managed.sync_connection import ManagedSyncConnection
 from .sql import statements
 from .sql.incarnations import IdentityCache, IncarnationTracker, find_clone
 from .sql.responses import DatabaseUnavailable
+from .sql.row_changes import RowChanges
 from .sql.statements import BeginOptions, InDoubtPrepare, PostgresServerInfo
 from .twophase import votes
 from .twophase.branch import PostgresBranch
@@ -283,6 +284,7 @@ class PostgresResourceManager:
             self._identities.add(session.driver.identity_key, session.server_info)
             context = await self._enlist_branch(transaction, entry)
             entry.driver = session
+            session.row_changes = context.row_changes
             branch = self._create_branch(transaction, entry, context)
             try:
                 options = self._options_for(transaction)
@@ -412,6 +414,7 @@ class PostgresResourceManager:
             transaction.admission.slot,
             None if transaction.blocking else transaction.hooks.await_tracker,
             transaction.savepoints,
+            RowChanges() if isinstance(transaction, CalleeTransaction) else None,
         )
 
     def _create_branch(

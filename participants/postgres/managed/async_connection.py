@@ -129,7 +129,7 @@ class ManagedAsyncConnection(BaseManagedConnection[Row], AsyncConnection[Row]):
             if not self.has_begun:
                 remainder = await self._begin_branch(gen, arguments)
                 if remainder is None:
-                    self._record_command_tag()
+                    self._record_command_tag(arguments)
                     return None  # type: ignore[return-value]  # the result of `execute`
                 gen = remainder
             if self._rebound is not None:
@@ -142,7 +142,7 @@ class ManagedAsyncConnection(BaseManagedConnection[Row], AsyncConnection[Row]):
                 self._session.channel.detach()
                 return await super().wait(gen, interval)
             result = await self._session.channel.run(gen)
-            self._record_command_tag()
+            self._record_command_tag(arguments)
             return result
         except asyncio.CancelledError:
             await self._interrupt(gen)

@@ -68,7 +68,7 @@ class ManagedSyncConnection(BaseManagedConnection[Row], Connection[Row]):
                 with self._begin_lock:
                     remainder = gen if self.has_begun else self._begin_branch(gen, arguments)
                 if remainder is None:
-                    self._record_command_tag()
+                    self._record_command_tag(arguments)
                     return None  # type: ignore[return-value]  # the result of `execute`
                 gen = remainder
             if self._rebound is not None:
@@ -79,7 +79,7 @@ class ManagedSyncConnection(BaseManagedConnection[Row], Connection[Row]):
             if interval is not None:  # before psycopg 3.3.6, `notifies()` polls for its timeout
                 return super().wait(gen, interval)
             result = run_blocking(gen, self.pgconn.socket)
-            self._record_command_tag()
+            self._record_command_tag(arguments)
             return result
         except psycopg.Error as error:
             self._record_failure(error)

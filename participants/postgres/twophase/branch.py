@@ -35,7 +35,7 @@ from syncpoint.coordinator.model import (
 )
 from syncpoint.coordinator.participant import CommitInDoubt, SendRequest
 from syncpoint.coordinator.runtime.scheduling import Mutex, get_deadline_timer
-from syncpoint.coordinator.transaction.stale_reads import CallTables
+from syncpoint.coordinator.transaction.stale_reads import NEW_ROWS, CallTables
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
 from ...orm.writing_functions import find_writers
@@ -200,6 +200,9 @@ class PostgresBranch:
             if precedes_reload or not self._tables.is_reloading(self._name):
                 self._tables.reads.add(database, used.reads)
             self._tables.writes.add(database, used.writes)
+            if (changes := self._context.row_changes) is not None and not precedes_reload:
+                self._tables.reads.add(database, changes.list_missed(used.writes), NEW_ROWS)
+                self._tables.writes.add(database, changes.list_inserted(used.writes), NEW_ROWS)
             # Row locks and undone writes make a branch prepare. Otherwise it has changed a catalog.
             ledger = self._context.savepoints
             is_explained = used.has_row_locks or (ledger is not None and ledger.is_used)

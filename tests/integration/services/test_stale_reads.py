@@ -59,6 +59,8 @@ CREATE TABLE tenant.charge (amount int);
 """
 INSERT = "INSERT INTO charge (amount) VALUES (80)"
 SUM = "SELECT sum(amount) FROM charge"
+UPDATE = "UPDATE charge SET amount = 1 WHERE amount = 80"
+MISS = "found no row to update or delete in table public.charge, .*declare_calls_independent"
 REFUSAL = "read table public.charge, .* in one call, or call .*declare_calls_independent"
 
 STALE = {
@@ -95,6 +97,17 @@ LOOPS = {
     ],
     "deleted parent without children": ["DELETE FROM customer WHERE id = 2{n}"],
     "deleted parent in a partition": ["DELETE FROM event WHERE id = 3{n}"],
+    "update of no row": ["UPDATE customer SET total = 1 WHERE id = {n} AND id < 2"],
+    "insert that conflicts": ["INSERT INTO customer VALUES (7 - 2 * {n}) ON CONFLICT DO NOTHING"],
+    "update or else insert": [
+        "UPDATE customer SET total = 1 WHERE id = 4{n}",
+        "INSERT INTO customer VALUES (4{n})",
+    ],
+    "insert and update": [
+        "INSERT INTO customer VALUES (5{n})",
+        "UPDATE customer SET total = 1 WHERE id = 5{n}",
+        "DELETE FROM customer WHERE id = 0",
+    ],
     "other table": ["SELECT * FROM customer", INSERT],
     "other schema": ["SELECT * FROM tenant.charge", INSERT],
     "sequence": ["SELECT nextval('charge_id_seq'), last_value FROM charge_id_seq"],
@@ -237,6 +250,45 @@ async def test_stale_read_aborts_and_loops_of_writes_commit(cluster, ledger, rou
                 for n in (1, 2, 3):
                     response = await cluster.call(*(each.format(n=n) for each in statements))
                     response.raise_for_status()
+
+
+@pytest.mark.parametrize("driver", [None, "psycopg", "asyncpg"])
+async def test_change_that_misses_an_earlier_insert_aborts(cluster, ledger, driver):
+    if driver is None:
+        url = await cluster.serve(PostgreSQL("ledger", ledger))
+    else:
+        engine = create_async_engine(sqlalchemy_url(ledger, driver))
+        cluster.stack.push_async_callback(engine.dispose)
+
+        async def run(statements):
+            async with AsyncSession(engine) as session, session.begin():
+                for statement in statements:
+                    await session.execute(text(statement))
+
+        url = await cluster.serve(PostgreSQL("ledger", engine, auto_enlist="strict"), run)
+    await cluster.connect(url)
+    for statements, status in [
+        ([UPDATE], 200),
+        ([UPDATE], 404),
+        (["INSERT INTO customer VALUES (5)", '/* a */ delete from public."charge"'], 200),
+    ]:
+        async with cluster.refused(MISS):
+            await cluster.call(INSERT)
+            await cluster.call(*statements, status=status)
+    assert await count_charges(ledger) == 0
+
+
+async def test_change_that_needs_no_earlier_insert_commits(service, ledger):
+    async with service.caller.transaction():
+        await service.call(UPDATE)
+        await service.call("INSERT INTO customer VALUES (5)", INSERT)
+        await service.call("UPDATE customer SET total = 1 WHERE id = 1")
+        await service.call("DELETE FROM tenant.charge")
+        await service.call(UPDATE, independent=True)
+    async with service.caller.transaction():  # each replaces a list, and the second is empty
+        await service.call("DELETE FROM charge WHERE customer = 1", INSERT)
+        await service.call("DELETE FROM charge WHERE customer = 2")
+    assert await count_charges(ledger) == 2
 
 
 async def test_hundreds_of_locked_partitions_do_not_delay_the_vote(service, ledger):

@@ -1,0 +1,65 @@
+"""Follow the inserts of a called service's branch, and its UPDATEs and DELETEs that find no row.
+
+See `coordinator.transaction.stale_reads`. The server cannot tell either: all three take the same
+table lock, and the counters of `pg_stat_xact_user_tables` include earlier transactions. No I/O.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+_NAME = r'(?:"[^"]+"|[\w$]+)'
+_CHANGE = re.compile(
+    r"(?:\s|--[^\n]*|/\*.*?\*/)*+"
+    r"(?:(?P<insert>(?:INSERT|MERGE)\s+INTO|COPY)|UPDATE|DELETE\s+FROM)\s+(?:ONLY\s+)?"
+    rf"(?P<table>{_NAME}(?:\.{_NAME})?)",
+    re.IGNORECASE | re.DOTALL,
+)
+
+
+class RowChanges:
+    """What a branch's statements did to the tables that they name."""
+
+    def __init__(self) -> None:
+        self._begins_with_insert: dict[str, bool] = {}
+        self._inserted: set[str] = set()
+        self._missed: set[str] = set()
+
+    def note(self, statement: str, rowcount: int) -> None:
+        """Record a statement that has succeeded. `rowcount` is negative if it is unknown."""
+        if (match := _CHANGE.match(statement)) is None:
+            return
+        table = _normalize(match["table"])
+        is_insert = match["insert"] is not None
+        if is_insert:
+            self._inserted.add(table)
+        elif rowcount == 0:
+            self._missed.add(table)
+        if rowcount != 0 or not is_insert:
+            self._begins_with_insert.setdefault(table, is_insert)
+
+    def list_inserted(self, written: Iterable[str]) -> list[str]:
+        """Return the written tables with new rows, unless the call first looked for old ones."""
+        names = {name for name, is_insert in self._begins_with_insert.items() if is_insert}
+        return [table for table in written if _is_among(table, names)]
+
+    def list_missed(self, written: Iterable[str]) -> list[str]:
+        """Return the written tables in which a statement found no row.
+
+        A call that also inserts there expects that result, as in "update, or else insert".
+        """
+        return [
+            table
+            for table in written
+            if _is_among(table, self._missed) and not _is_among(table, self._inserted)
+        ]
+
+
+def _is_among(qualified: str, names: set[str]) -> bool:
+    name = _normalize(qualified)
+    return name in names or name.partition(".")[2] in names
+
+
+def _normalize(name: str) -> str:
+    return name.replace('"', "").lower()
