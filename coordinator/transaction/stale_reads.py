@@ -23,7 +23,7 @@ Tables = Mapping[str, Sequence[str]]
 """The names of tables, by a digest of their database's identity."""
 
 ANY_TABLE = "*"
-"""Stands for tables whose names are too many to send."""
+"""Represents tables whose names are too many to send."""
 NEW_ROWS = "+"
 MAX_NAMES_LENGTH = 800
 """The limit for the reads and for the writes, so that both fit in nginx's 4 KiB of headers."""
