@@ -118,11 +118,11 @@ class Sagas(SagaExtension):
         service: str | None = None,
         formerly: Collection[str] = (),
         attempts: int | None = None,
-        exhausted: Exhausted = "compensate",
+        exhausted: Exhausted = "park",
         backoff: float = DEFAULT_BACKOFF,
         timeout: float | None = None,
         compensation_attempts: int | None = None,
-        undeclared_errors: UndeclaredErrors = "compensate",
+        undeclared_errors: UndeclaredErrors = "park",
         run: bool = True,
     ) -> None:
         defaults = StepOptions(

@@ -61,7 +61,7 @@ class StepOptions(msgspec.Struct, frozen=True, kw_only=True):
     transactional: bool = False
     barrier: Participant | None = None
     attempts: int | None = None
-    exhausted: Exhausted = "compensate"
+    exhausted: Exhausted = "park"
     backoff: float = DEFAULT_BACKOFF
     timeout: float | None = None
     compensation_attempts: int | None = None

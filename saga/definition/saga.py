@@ -189,7 +189,7 @@ class SagaDefinition(RecordedSaga):
         name: str | None = None,
         timeout: float | None = None,
         errors: tuple[type[Exception], ...] = (),
-        undeclared_errors: UndeclaredErrors = "compensate",
+        undeclared_errors: UndeclaredErrors = "park",
     ) -> None:
         """Raise `ConfigurationError` if the function or an option is invalid."""
         super().__init__(function, instances, name)
@@ -227,7 +227,7 @@ class SagaFunction(DecoratedFunction[SagaDefinition], Generic[P, R, H]):
         name: str | None = None,
         timeout: float | None = None,
         errors: tuple[type[Exception], ...] = (),
-        undeclared_errors: UndeclaredErrors = "compensate",
+        undeclared_errors: UndeclaredErrors = "park",
     ) -> None:
         """Raise `ConfigurationError` if the function or an option is invalid."""
         super().__init__(

@@ -89,5 +89,8 @@ def has_attempt_limit(call: CallStep, options: StepOptions) -> bool:
 
 def _has_free_retry(call: CallStep, options: StepOptions) -> bool:
     """Return whether a temporary error is retried for free, as for steps without `attempts`."""
-    uses_default_retries = call.operation is OperationKind.STEP and options.attempts is None
-    return uses_default_retries and call.failures - call.outages + 1 < NETWORK_ATTEMPTS
+    if call.operation is not OperationKind.STEP or options.attempts is not None:
+        return False
+    if call.started.kind.parks_after:  # as recorded when the step began
+        return True
+    return call.failures - call.outages + 1 < NETWORK_ATTEMPTS
