@@ -6,7 +6,7 @@ import shop
 
 from syncpoint import Sagas, Unknown
 
-sagas = Sagas(shop.coordinator, service="shop", attempts=20, exhausted="park")
+sagas = Sagas(shop.coordinator, service="shop")
 
 
 class Warehouse:

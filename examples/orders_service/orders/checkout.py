@@ -16,7 +16,7 @@ from .models import Order, Product
 from .schemas import OrderView
 from .settings import settings
 
-sagas = Sagas(coordinator, attempts=20, exhausted="park")
+sagas = Sagas(coordinator)
 payments = sagas.limit("payments", concurrency=5)  # for all workers together
 
 

@@ -45,7 +45,7 @@ coordinator = Coordinator(
     os.environ["SYNCPOINT_LOG"], cluster="shop", participants=[orders, services]
 )
 http = httpx.AsyncClient(transport=services.transport(), timeout=10)
-sagas = Sagas(coordinator, service="orders", attempts=20, exhausted="park")
+sagas = Sagas(coordinator, service="orders")
 
 
 class Base(DeclarativeBase):

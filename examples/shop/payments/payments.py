@@ -17,7 +17,7 @@ engine = create_engine(make_url(os.environ["DATABASE_URL"]).set(drivername="post
 
 payments = PostgreSQL("payments", engine, auto_enlist="strict")
 coordinator = Coordinator(os.environ["SYNCPOINT_LOG"], cluster="shop", participants=[payments])
-sagas = Sagas(coordinator, service="payments", attempts=20, exhausted="park")
+sagas = Sagas(coordinator, service="payments")
 
 app = Flask(__name__)
 app.wsgi_app = WSGITransactionMiddleware(  # type: ignore[method-assign]

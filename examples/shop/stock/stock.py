@@ -24,7 +24,7 @@ coordinator = Coordinator(
     cluster="shop",
     participants=[stock] if events is None else [stock, events],
 )
-sagas = Sagas(coordinator, service="stock", attempts=20, exhausted="park")
+sagas = Sagas(coordinator, service="stock")
 
 
 @asynccontextmanager
@@ -97,8 +97,7 @@ async def reserve(order_id: str, item: str) -> Reservation:
     return await take(order_id, item)
 
 
-# The compensation that calls this repeats it after a failure, without an operator.
-@sagas.step(transactional=True, pivot=True, exhausted="compensate")
+@sagas.step(transactional=True, pivot=True)
 async def put_back(reservation_id: str) -> None:
     conn = await stock.connection()
     await conn.execute(

@@ -48,7 +48,7 @@ def define_saga(
     """Define the saga as a service author would. `payments` is the URL of an external service."""
     sagas = Sagas(coordinator)
 
-    @sagas.step(transactional=True, attempts=3, exhausted="park")
+    @sagas.step(transactional=True)
     async def reserve(order: str) -> None:
         connection = await stock.connection()
         await connection.execute("UPDATE stock SET pieces = pieces - 1")

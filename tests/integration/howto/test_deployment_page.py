@@ -47,7 +47,7 @@ from datetime import datetime
 from syncpoint import Coordinator, Sagas
 
 coordinator = Coordinator.from_config("syncpoint.toml")
-sagas = Sagas(coordinator, service="shop", attempts=20, exhausted="park")
+sagas = Sagas(coordinator, service="shop")
 
 
 @sagas.step(pivot=True)

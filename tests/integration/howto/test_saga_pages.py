@@ -22,7 +22,7 @@ from syncpoint._operations.lra.journal import extract_lra_id
 from syncpoint.coordinator.config import load_serve
 from syncpoint.postgres import PostgreSQL
 from syncpoint.saga.journal.retention import build_tombstone
-from syncpoint.testing import assert_replays, mock_step, saga_clock
+from syncpoint.testing import assert_replays, mock_step
 from tests.integration.howto.saga_examples import (
     export_new_log,
     read_example,
@@ -99,10 +99,7 @@ async def test_states_example_describes_outcomes(shop_example) -> None:
 async def test_states_example_describes_parked_order(shop_example) -> None:
     run_example("guides/sagas.md", "def describe_order", shop_example)
     async with shop_example["coordinator"]:
-        with (
-            saga_clock(shop_example["coordinator"]),  # its attempts take minutes
-            mock_step(shop_example["reserve"], side_effect=KeyError),
-        ):
+        with mock_step(shop_example["reserve"], side_effect=KeyError):
             await shop_example["place_order"].with_id("parked").start("chair", "valid")
             assert await shop_example["describe_order"]("parked") == "delayed: RUNNING"
 
@@ -140,7 +137,7 @@ async def test_deploy_examples_pass_replay_check(tmp_path: Path) -> None:
 
 async def test_errors_example_compensates_rule_and_parks_bug(shop_example, capsys) -> None:
     shop_example["PRICES"] = {"piano": 500_000}
-    run_example("guides/sagas.md", "undeclared_errors=", shop_example)
+    run_example("guides/sagas.md", "def checked_order", shop_example)
     async with shop_example["coordinator"]:
         with pytest.raises(SagaCompensated, match="OverLimit"):
             await shop_example["checked_order"]("piano", "valid")
@@ -208,7 +205,7 @@ async def test_barrier_example_takes_stock_and_puts_it_back(database: str) -> No
     run_example("guides/sagas.md", "barrier=", names)
     take: Any = names["take"]
 
-    @sagas.saga
+    @sagas.saga(errors=(ValueError,))
     async def order(is_declined: bool) -> int:
         remaining = await take("chair")
         if is_declined:

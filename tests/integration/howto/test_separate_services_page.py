@@ -26,7 +26,6 @@ TEXT = guide("separate-services")
 SETUP, EXPORT_LOG, STOCK, ORDERS, DASHBOARD, MIGRATION, UNIT_TEST = blocks(TEXT, "sh")
 FIRST_ORDERS, WAITING, REPAIRED = blocks(TEXT, "console")
 [BAD_DEPLOY] = [block for block in blocks(TEXT, "python") if block.startswith("TAKE")]
-[(ATTEMPTS, FEWER_ATTEMPTS)] = re.findall(r"change `(attempts=\d+)` to `(attempts=\d+)`", TEXT)
 
 
 class ReaderProject:
@@ -139,8 +138,7 @@ def test_order_survives_bad_deploy_and_is_repaired_from_dashboard(project: Reade
     stock.wait()
     project.follow(WAITING)
     module = project.directory / "stock.py"
-    source = module.read_text().replace(ATTEMPTS, FEWER_ATTEMPTS)
-    module.write_text(re.sub(r"TAKE = .*\n", BAD_DEPLOY, source))
+    module.write_text(re.sub(r"TAKE = .*\n", BAD_DEPLOY, module.read_text()))
     project.start_service(STOCK, "stock.log")
     project.wait_for_log("stock.log", "UndefinedColumn")
     project.wait_for_log("stock.log", "parked")

@@ -49,7 +49,7 @@ class Shop:
             self.call("charge")
             return {"id": "ch_1"}
 
-        @sagas.saga(errors=(Declined,), undeclared_errors="park")
+        @sagas.saga(errors=(Declined,))
         async def place_order() -> str:
             await reserve()
             if "place_order" in self.broken:

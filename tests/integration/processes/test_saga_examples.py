@@ -12,11 +12,12 @@ from typing import Any
 
 import pytest
 
-from syncpoint import Coordinator, SagaCompensated, Sagas, StepFailed, Unknown
+from syncpoint import Coordinator, SagaCompensated, Sagas, Unknown
 from syncpoint.saga.core.events import FunctionReturned
 from tests.integration.howto.page import DOCS, blocks
 from tests.integration.howto.saga_examples import export_new_log, read_example
 from tests.support.saga.manual_run import ManualRun, new_sagas
+from tests.support.waiting import until
 
 GUIDE = (DOCS / "guides/sagas.md").read_text("utf-8")
 FIRST = read_example("guides/sagas.md", "python", "def place_order")
@@ -108,18 +109,20 @@ async def test_example_compensates_unknown_outcome_by_key(tmp_path: Path) -> Non
         await names["book"](hotel)
 
     async with coordinator:
-        with pytest.raises(SagaCompensated) as raised:
-            await trip("Ritz")
-    assert isinstance(raised.value.__cause__, StepFailed)
-    first, second = hotels.keys
-    assert first == second and hotels.cancelled == [first]
+        handle = await trip.start("Ritz")
+        await until(lambda: len(hotels.keys) >= 2)
+        await handle.cancel("the traveller gave up")
+        with pytest.raises(SagaCompensated):
+            await handle.result()
+    [key] = set(hotels.keys)
+    assert hotels.cancelled == [key]
 
 
 def test_example_sets_defaults_for_steps() -> None:
     names: dict[str, Any] = {"Sagas": Sagas, "coordinator": Coordinator("memory:", cluster="page")}
     run(DEFAULTS + PARALLEL, names)
     options = names["fetch_price"].options
-    assert (options.attempts, options.exhausted, options.timeout) == (20, "park", 20)
+    assert (options.backoff, options.timeout) == (2, 20)
 
 
 def test_example_with_deadline(examples: dict[str, Any]) -> None:
