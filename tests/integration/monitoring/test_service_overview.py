@@ -126,10 +126,15 @@ async def test_alert_names_function_that_live_workers_lack(shop):
 @pytest.mark.parametrize(
     ("options", "orders", "text", "page"),
     [
-        ({"exhausted": "park"}, 2, "oldest: LookupError in take", f"{PAGE}?reason=parked"),
+        ({}, 2, "oldest: LookupError in take", f"{PAGE}?reason=parked"),
         ({"attempts": 999}, 2, f"{STOCK}: 2 sagas keep failing", f"{PAGE}?reason=failing"),
         ({"attempts": 999}, 1, "reserve for order/0 keeps failing", "/sagas/order%2F0"),
-        ({}, 1, f"{STOCK}: step take of reserve raised LookupError", "/sagas?function=reserve"),
+        (
+            {"exhausted": "compensate"},
+            1,
+            f"{STOCK}: step take of reserve raised LookupError",
+            "/sagas?function=reserve",
+        ),
     ],
 )
 async def test_alert_for_failing_step_names_its_service(shop, options, orders, text, page):
@@ -140,7 +145,7 @@ async def test_alert_for_failing_step_names_its_service(shop, options, orders, t
 
 
 async def test_renamed_service_has_the_sagas_of_its_former_name(shop):
-    async with shop.create_stock(service="depot", formerly=[STOCK], exhausted="park"):
+    async with shop.create_stock(service="depot", formerly=[STOCK]):
         await shop.place_orders(1)
         await shop.wait_for_problem("depot: 2 sagas are parked", "depot")
         assert (await shop.get(PAGE)).status_code == 404

@@ -31,7 +31,7 @@ class BuggyService(MonitoredService):
         self.error = KeyError
         sagas = self.sagas
 
-        @sagas.step(errors=(Declined,))
+        @sagas.step(errors=(Declined,), exhausted="compensate")
         async def price() -> None:
             if self.error:
                 raise self.error("card 4242")

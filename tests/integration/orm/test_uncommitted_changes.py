@@ -141,7 +141,7 @@ async def test_step_with_an_unflushed_change_does_not_complete(server, driver, s
     app = App(server, driver, second_database)
     sagas = Sagas(app.coordinator, service="notes")
 
-    @sagas.step(transactional=True, pivot=True)
+    @sagas.step(transactional=True, pivot=True, exhausted="compensate")
     def charge() -> None:
         app.add(1)
         app.sessions().add(Note(id=2))

@@ -61,7 +61,7 @@ def create_faulty_url(server, url: str, fault: str) -> str:
 async def count_calls(shop: PostgreSQL, fail, **options) -> int:
     """Return the calls of a step that recovers after `FAILURES` calls of `fail`."""
     coordinator = Coordinator("memory:", cluster="shop", participants=[shop])
-    sagas = Sagas(coordinator, service="shop", backoff=0.001)
+    sagas = Sagas(coordinator, service="shop", backoff=0.001, exhausted="compensate")
     calls = []
 
     @sagas.step(harmless=True, **options)

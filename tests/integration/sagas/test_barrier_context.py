@@ -30,7 +30,7 @@ async def test_barrier_step_and_compensation_see_declared_variable(database, tmp
         with psycopg.connect(database) as connection, sagas.barrier(connection):
             seen.append(tenant.get())
 
-    @sagas.saga
+    @sagas.saga(errors=(ValueError,))
     async def order() -> None:
         await book()
         raise ValueError("declined")

@@ -31,7 +31,7 @@ async def test_barrier_result_is_encoded_and_read_back(database):
     async def retried() -> str:
         return await work("retried")
 
-    @sagas.step(barrier=accounts, attempts=1)
+    @sagas.step(barrier=accounts, attempts=1, exhausted="compensate")
     async def closed() -> str:
         return await work("closed")
 

@@ -27,7 +27,7 @@ async def test_timed_out_thread_keeps_permit_from_other_process(
         limit = sagas.limit("payments", concurrency=1, per_second=100)
 
         # timing: the step waits until the test has seen its timeout
-        @sagas.step(harmless=True, limit=limit, attempts=1, timeout=0.1)
+        @sagas.step(harmless=True, limit=limit, attempts=1, timeout=0.1, exhausted="compensate")
         def hang() -> None:
             proceed.wait(PATIENCE)
             calls.append("hang")

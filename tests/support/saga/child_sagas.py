@@ -29,7 +29,7 @@ class ParentChildSagas:
         async def release(_: Unknown | None) -> None:
             self.calls.append("release")
 
-        @sagas.saga(timeout=saga_timeout)
+        @sagas.saga(timeout=saga_timeout, errors=(ValueError,))
         async def order(how: str, kind: str) -> None:
             await reserve()
             async with asyncio.timeout(block_timeout):
@@ -121,6 +121,7 @@ class ParentChildSagas:
                     errors=(SagaCompensated,),
                     timeout=timeout,
                     attempts=1,
+                    exhausted="compensate",
                 )(function)
                 step.compensation(unship)
         return steps

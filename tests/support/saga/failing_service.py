@@ -52,7 +52,7 @@ async def main(config: Path, directory: Path, total: int) -> None:
     async def release(result: object, saga: str) -> None:
         fail(PermissionError, saga)
 
-    @sagas.saga(errors=(Declined,), undeclared_errors="park")
+    @sagas.saga(errors=(Declined,))
     async def place_order(saga: str, error: str) -> None:
         if error == "PermissionError":
             await reserve(saga)

@@ -48,7 +48,7 @@ class Shop:
     def _define(self) -> None:
         sagas = self.sagas
 
-        @sagas.step(errors=(SoldOut,))
+        @sagas.step(errors=(SoldOut,), exhausted="compensate")
         async def reserve(order: Order) -> int:
             await self.do("reserve")
             return order.seats
@@ -58,7 +58,7 @@ class Shop:
             assert sagas.step_key() in self.keys["reserve"]
             await self.do("release" if isinstance(seats, int) else "release perhaps")
 
-        @sagas.step(transactional=True, pivot=True)
+        @sagas.step(transactional=True, pivot=True, exhausted="compensate")
         async def charge(order: Order) -> str:
             await self.stock.put(order.name, order.seats)
             await self.do("charge")

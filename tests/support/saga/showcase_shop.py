@@ -86,7 +86,7 @@ def define_booking(sagas):
     async def cancel_courier(slot: str | Unknown, day: str) -> None:
         await post("https://couriers.example.com/cancellations", 409)
 
-    @sagas.step(harmless=True)
+    @sagas.step(harmless=True, errors=(httpx.HTTPStatusError,))
     async def check_address(day: str) -> None:
         await post("https://addresses.example.com/checks", 422)
 

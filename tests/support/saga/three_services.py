@@ -17,7 +17,7 @@ ERROR = "LookupError: no table receipt"
 
 
 def define_payments(sagas):
-    @sagas.step(harmless=True, attempts=1)
+    @sagas.step(harmless=True)
     async def book(order: str) -> None:
         if order.startswith("ORD-3"):
             raise LookupError("no table receipt")
@@ -66,7 +66,7 @@ async def hold_transaction(coordinator, number):
 async def run(log):
     orders, payments = (Coordinator(log, cluster="shop") for _ in range(2))
     place_order = define_orders(Sagas(orders, service="orders"))
-    define_payments(Sagas(payments, service="payments", exhausted="park"))
+    define_payments(Sagas(payments, service="payments"))
     async with orders, payments, asyncio.TaskGroup() as group:
         for order in (COMPLETED, WITHDRAWN, PARKED, "ORD-301", WAITING, "ORD-401"):
             await place_order.with_id(order).start(order)

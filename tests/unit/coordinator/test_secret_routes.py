@@ -152,7 +152,7 @@ async def test_failure_secrets_are_not_served_logged_or_traced(tmp_path, caplog,
     )
     sagas = Sagas(coordinator, service="shop")
 
-    @sagas.step(harmless=True)
+    @sagas.step(harmless=True, exhausted="compensate")
     async def call(ssn: list[str]) -> None:
         raise RuntimeError(MESSAGE)
 

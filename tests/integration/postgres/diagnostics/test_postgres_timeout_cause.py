@@ -151,7 +151,9 @@ async def test_saga_step_timeout_names_lock_holder(database: str) -> None:
     coordinator = Coordinator("memory:", cluster="shop", participants=[accounts])
     sagas = Sagas(coordinator)
 
-    @sagas.step(transactional=True, harmless=True, timeout=SECONDS, attempts=1)
+    @sagas.step(
+        transactional=True, harmless=True, timeout=SECONDS, attempts=1, exhausted="compensate"
+    )
     async def take() -> None:
         await by_connection(accounts, database)
 

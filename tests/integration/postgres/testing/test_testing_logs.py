@@ -182,7 +182,7 @@ async def test_mock_step_replaces_barrier_step(database):
     async def cancel(result: int) -> None:
         raise psycopg.DataError("the real compensation ran")
 
-    @sagas.saga
+    @sagas.saga(errors=(LookupError,))
     async def order() -> None:
         raise LookupError(await book())
 

@@ -236,7 +236,7 @@ async def test_explicit_attempts_limit_the_wait(writer, url, tmp_path, database)
             await shop.take()
             (await shop.call()).raise_for_status()
 
-        sagas = Sagas(shop.coordinator, attempts=2)
+        sagas = Sagas(shop.coordinator, attempts=2, exhausted="compensate")
         order, calls = define_order(sagas, pay, transactional=writer != "plain step")
         with read_only(url), pytest.raises(SagaCompensated):
             await order()
@@ -356,8 +356,9 @@ async def test_step_waits_while_the_server_of_the_log_is_read_only(mode, url):
 
     order, calls = define_order(sagas, take, transactional=mode == "transactional")
     async with coordinator:
-        with pytest.raises(SagaCompensated):
+        with pytest.raises(TransactionError, match="is parked.*ReadOnlySqlTransaction"):
             await order()
+        assert len(calls) == 1
         calls.clear()
         statement = TAKE
         await complete_despite(read_only(url), order, calls)

@@ -49,7 +49,7 @@ async def test_service_outage_uses_up_the_attempts_of_a_saga_step() -> None:
     shop = Shop()
     outages = [create_outage() for _ in range(3)]
 
-    @shop.sagas.step(harmless=True, attempts=2)
+    @shop.sagas.step(harmless=True, attempts=2, exhausted="compensate")
     async def call() -> None:
         if outages:
             raise outages.pop()

@@ -182,7 +182,7 @@ async def test_outage_leaves_a_step_all_its_attempts_for_network_errors(outages)
     sagas = Sagas(coordinator)
     calls = []
 
-    @sagas.step(harmless=True)
+    @sagas.step(harmless=True, exhausted="compensate")
     async def book() -> None:
         calls.append(1)
         if len(calls) <= outages:
@@ -223,7 +223,7 @@ async def test_step_counts_attempts_except_for_outages(error, transactional, is_
     sagas = Sagas(coordinator)
     calls = []
 
-    @sagas.step(transactional=transactional, attempts=2)
+    @sagas.step(transactional=transactional, attempts=2, exhausted="compensate")
     async def book() -> None:
         calls.append(1)
         if len(calls) < 4:

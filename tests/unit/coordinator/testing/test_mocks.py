@@ -126,7 +126,7 @@ async def test_mock_step_keeps_transaction_and_idempotency_key(is_async):
 
 
 async def test_mock_step_keeps_timeout():
-    orders = Orders(timeout=0.01, attempts=1)
+    orders = Orders(timeout=0.01, attempts=1, exhausted="compensate")
     async with orders.coordinator:
         with (
             mock_step(orders.reserve, lambda sku, count: asyncio.Event().wait()),

@@ -48,7 +48,7 @@ class Orders:
         async def record(number: int) -> None:
             await database.connection()
 
-        @sagas.step(barrier=database, pivot=True)
+        @sagas.step(barrier=database, pivot=True, errors=(KeyError,))
         async def confirm() -> str:
             async with sagas.barrier(None):
                 return "real"

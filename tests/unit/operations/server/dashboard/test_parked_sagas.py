@@ -118,7 +118,7 @@ def text(response):
 
 async def park_in_two_services(theatre):
     for service, ids in {"east": ["a", "b"], "west": ["c"]}.items():
-        hold = await theatre.start_seats(service, exhausted="park")
+        hold = await theatre.start_seats(service)
         for saga in ids:
             await hold.with_id(saga).start()
             await theatre.until_status(saga, "It stopped")
@@ -155,7 +155,7 @@ def test_bulk_command_names_services_before_it_acts(tmp_path, capsys, monkeypatc
 
 @BOTH_FORMS
 async def test_timeline_shows_that_a_child_is_parked(theatre, form):
-    await theatre.book(form, exhausted="park")
+    await theatre.book(form)
     await theatre.until_status("b1", "which is parked")
     timeline = (await theatre.page("/sagas/b1")).partition("Timeline")[2]
     assert re.search("charge pivot succeeded .* hold( in seats)? child parked", timeline)
@@ -176,7 +176,7 @@ async def test_failure_count_names_its_error_as_the_last(theatre):
 
 @BOTH_FORMS
 async def test_pages_say_what_helps_a_saga_parked_after_its_pivot(theatre, form):
-    await theatre.book(form)
+    await theatre.book(form, exhausted="compensate")
     await theatre.until_status("b1", "It stopped")
     for path in ("/sagas/b1", "/needs"):
         page = await theatre.page(path)
@@ -189,7 +189,7 @@ async def test_pages_say_what_helps_a_saga_parked_after_its_pivot(theatre, form)
 
 @BOTH_FORMS
 async def test_parent_of_compensated_child_parks_again_until_terminated(theatre, form):
-    await theatre.book(form)
+    await theatre.book(form, exhausted="compensate")
     await theatre.until_status("b1", "It stopped")
     await theatre.act("b1", "resume")
     await theatre.until_status("b1", "It stopped")
@@ -200,7 +200,7 @@ async def test_parent_of_compensated_child_parks_again_until_terminated(theatre,
 
 @BOTH_FORMS
 async def test_parent_of_compensated_child_completes_with_code_that_catches(theatre, form):
-    await theatre.book(form)
+    await theatre.book(form, exhausted="compensate")
     await theatre.until_status("b1", "It stopped")
     await theatre.bookings.close()
     await theatre.start_bookings(form, catches=[SagaCompensated])
