@@ -14,7 +14,7 @@ import psycopg
 import pytest
 from fastapi import Response
 
-from syncpoint import ConfigurationError, Coordinator, SagaCompensated, Sagas
+from syncpoint import ConfigurationError, Coordinator, SagaCompensated, Sagas, TransactionError
 from syncpoint.coordinator.stores.postgresql.session import StoreSession
 from syncpoint.coordinator.stores.postgresql.url import PostgresURL
 from syncpoint.coordinator.transaction.retries import is_retryable
@@ -356,7 +356,7 @@ async def test_step_waits_while_the_server_of_the_log_is_read_only(mode, url):
 
     order, calls = define_order(sagas, take, transactional=mode == "transactional")
     async with coordinator:
-        with pytest.raises(TransactionError, match="is parked.*ReadOnlySqlTransaction"):
+        with pytest.raises(TransactionError, match=r"is parked.*ReadOnlySqlTransaction"):
             await order()
         assert len(calls) == 1
         calls.clear()

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from syncpoint import Coordinator, SagaCompensated, Sagas
+from syncpoint import Coordinator, SagaCompensated, Sagas, TransactionError
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.testing import coordinator, saga_clock
 
@@ -24,7 +24,7 @@ class Office:
         self.sagas = sagas = Sagas(self.coordinator)
         self.reminded: list[datetime] = []
 
-        @sagas.step(harmless=True, attempts=3, backoff=3600)
+        @sagas.step(harmless=True, attempts=3, backoff=3600, exhausted="compensate")
         async def remind(whom: str, at: datetime) -> None:
             self.reminded.append(at)
             if whom == "nobody":
@@ -126,16 +126,15 @@ NETWORK_ERRORS = [
     ConnectionResetError("reset by peer"),
     TimeoutError(),
     OSError(errno.EHOSTUNREACH, "no route to host"),
+    HTTPStatusError(500),
     HTTPStatusError(503),
     type("ServerDisconnectedError", (type("ClientConnectionError", (Exception,), {}),), {})(),
 ]
-OTHER_ERRORS = [ValueError("no such card"), HTTPStatusError(500), OSError("out of order")]
+OTHER_ERRORS = [ValueError("no such card"), HTTPStatusError(400), OSError("out of order")]
 
 
-@pytest.mark.parametrize(
-    ("error", "calls"), [*((e, 8) for e in NETWORK_ERRORS), *((e, 1) for e in OTHER_ERRORS)]
-)
-async def test_network_errors_are_retried_by_default(error: Exception, calls: int) -> None:
+@pytest.mark.parametrize("error", NETWORK_ERRORS + OTHER_ERRORS)
+async def test_network_errors_are_retried_by_default(error: Exception) -> None:
     shop = coordinator()
     sagas, with_defaults = Sagas(shop), Sagas(shop, attempts=3, backoff=100)
     called: list[str] = []
@@ -170,16 +169,16 @@ async def test_network_errors_are_retried_by_default(error: Exception, calls: in
 
     async with shop:
         with saga_clock(shop):
-            if calls > 1:
-                await buy(calls - 1)
-                assert len(called) == calls and len(set(called)) == 1
-                called.clear()
-            with pytest.raises(SagaCompensated, match="PaymentFailed"):
-                await buy(99)
-            assert len(called) == calls
+            if error in NETWORK_ERRORS:
+                await buy(20)
+                assert len(called) == 21 and len(set(called)) == 1
+            else:
+                with pytest.raises(TransactionError, match=r"is parked.*PaymentFailed"):
+                    await buy(20)
+                assert len(called) == 1
             for once, counted in ((False, 3), (True, 1)):
                 called.clear()
-                with pytest.raises(SagaCompensated, match="PaymentFailed"):
+                with pytest.raises(TransactionError, match=r"is parked.*PaymentFailed"):
                     await quote(99, once)
                 assert len(called) == counted
 

@@ -163,7 +163,7 @@ async def test_timeline_shows_that_a_child_is_parked(theatre, form):
 
 
 async def test_failure_count_names_its_error_as_the_last(theatre):
-    hold = await theatre.start_seats(exhausted="park")
+    hold = await theatre.start_seats()
     theatre.error = ConfigurationError("no database")
     await hold.with_id("a").start()
     await theatre.until_status("a", "It stopped")
