@@ -194,7 +194,7 @@ async def test_examples_pass_tenant_to_child_and_recall_its_shipment() -> None:
     }
     run(CONTEXT + CHILD, names)
 
-    @sagas.saga
+    @sagas.saga(errors=(ValueError,))
     async def sell(order: str) -> None:
         await names["ship"](order)
         raise ValueError("declined")
