@@ -54,7 +54,7 @@ RETRIED_BY_TRANSACTIONS = (
 )
 RETRIED_BY_CONSUMERS = RETRIED_BY_TRANSACTIONS | FaultKind.DISCONNECT
 RETRIED_BY_STEPS = FaultKind.ABORT | FaultKind.OUTAGE
-"""A step without `attempts` waits for these. It limits its retries for other servers."""
+"""A step without `attempts` waits for these, and also for its network errors."""
 RETRIED_IN_PARTICIPANTS = RETRIED_BY_CONSUMERS | FaultKind.INTERRUPTION
 """For an error that is known to come from a participant, such as the reason for its vote."""
 
@@ -148,6 +148,7 @@ _AMBIGUOUS_MYSQL_ERRORS = {
 }
 """Numbers that are temporary only with this text in their message."""
 _READ_ONLY_MYSQL_ERRORS = 1290, 1836, 1874, 3989
+_MYSQL_CLIENT_ERRORS = range(2000, 3000)
 
 _MAY_HAVE_COMMITTED = (OutcomeUnknown, HeuristicOutcome, AlreadyDecided)
 _FAULT_ATTRIBUTE = "_syncpoint_fault"
@@ -265,6 +266,18 @@ def is_at_connection_limit(error: BaseException) -> bool:
 def is_network_error(error: BaseException) -> bool:
     """Return whether the error, or one of its causes, is a transient network error."""
     return any(map(indicates_network_error, walk_causes(error)))
+
+
+def is_network_error_of_step(error: BaseException) -> bool:
+    """Like `is_network_error`, but with the HTTP status 500, and without invalid requests.
+
+    A step may be retried without limit for these, so its own bugs must not be among them.
+    """
+    return any(
+        _has_received_status_500(cause)
+        or (indicates_network_error(cause) and not _is_invalid_request(cause))
+        for cause in walk_causes(error)
+    )
 
 
 def is_database_conflict(error: BaseException) -> bool:
@@ -417,6 +430,28 @@ def indicates_network_error(error: BaseException) -> bool:
     return get_http_status(error) in _RETRYABLE_STATUSES
 
 
+def _has_received_status_500(error: BaseException) -> bool:
+    # A class's own status, as in Django REST framework, is what the application would respond.
+    return get_http_status(error) == 500 and get_http_status(type(error)) != 500
+
+
+def _is_invalid_request(error: BaseException) -> bool:
+    """Return whether an error has a network error's class, but reports a wrong URL or statement."""
+    if not _has_class(error, "OperationalError"):
+        return _has_class(error, "UnsupportedProtocol", "LocalProtocolError")  # httpx
+    for each in _walk_library_errors(error):
+        package = _get_package(each)
+        if package == "sqlite3":
+            return "is locked" not in get_error_message(each)
+        if package in _MYSQL_DRIVERS:  # they raise it even for an unknown column
+            number = each.args[0] if each.args else None
+            is_from_server = isinstance(number, int) and number not in _MYSQL_CLIENT_ERRORS
+            return is_from_server and not _classify_mysql_error(each)
+        if package in _POSTGRESQL_DRIVERS:
+            return not _classify_postgresql_error(each)
+    return False
+
+
 def indicates_service_outage(error: BaseException) -> bool:
     """Like `indicates_network_error`, but also for gRPC and Confluent's schema registry client.
 
@@ -431,7 +466,7 @@ def indicates_service_outage(error: BaseException) -> bool:
     return indicates_network_error(error)
 
 
-def get_http_status(error: BaseException) -> object:
+def get_http_status(error: BaseException | type[BaseException]) -> object:
     """Return the HTTP status of an httpx, requests, aiohttp or urllib error, or None."""
     with suppress(Exception):  # a property of the application's exception may raise anything
         response = getattr(error, "response", error)

@@ -34,7 +34,8 @@ def mock_step(
 ) -> Iterator[Any]:
     """Replace the code of a step, or another service's saga, within a `with` block.
 
-    The step keeps its name, options, compensation and annotations, wherever it was imported.
+    The step keeps its name, options, compensation and annotations, wherever it was imported. Any
+    exception from the replacement of a remote saga ends that saga as compensated.
 
     Args:
         step: A function decorated with `@sagas.step` or `@sagas.remote`.
@@ -117,7 +118,12 @@ def _substitute(declared: RemoteSaga) -> Iterator[StepFunction[..., Any, Any]]:
     function: Any = call_async if remote.is_async else call_sync
     function.__signature__ = remote.signature
     function.__annotations__ = remote.resolve_hints()
-    options = {"harmless": True, "attempts": 1, "errors": remote.error_codec.classes}
+    options = {
+        "harmless": True,
+        "attempts": 1,
+        "exhausted": "compensate",  # the caller would wait forever for a parked substitute
+        "errors": remote.error_codec.classes,
+    }
     step = registry.define_step(function, name, options)
     saga: SagaFunction[..., Any, Any] = SagaFunction(
         function, registry.instances, starter, name, undeclared_errors=registry.undeclared_errors

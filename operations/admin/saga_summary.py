@@ -11,6 +11,7 @@ from syncpoint.coordinator.runtime.commands import complete_commands
 from syncpoint.coordinator.time_format import format_moment, format_span
 from syncpoint.saga.core.marks import PAST_PIVOT_NEXT_STEP
 from syncpoint.saga.core.model import LOCK_STEP, SagaState, is_commit_wait
+from syncpoint.saga.core.park_advice import FUNCTION_NEXT_STEP, FUNCTION_RAISED, STEP_NEXT_STEP
 from syncpoint.saga.core.protocol import RAISED_PAST_PIVOT
 from syncpoint.saga.core.status import UNOWNED_AFTER_MS
 from syncpoint.saga.core.timeline import (
@@ -27,7 +28,6 @@ from syncpoint.saga.journal.workers import format_declaration
 from ..lra.rules import MAX_BACKOFF
 
 MAX_NAMES = 3
-CORRECTED_CODE_NEXT_STEP = "It continues when a process with corrected code starts."
 
 
 class SagaSummary(msgspec.Struct, frozen=True):
@@ -126,16 +126,16 @@ class SagaExplainer(msgspec.Struct, frozen=True, kw_only=True):
         cause = ""
         if steps := [step.name for step in line.steps if step.state == WorkState.PARKED]:
             status = f"It stopped{since}, because {_join(steps)} ran out of attempts."
-            return SagaSummary(status, "Fix the cause and resume it, or compensate it.", "error")
+            return SagaSummary(status, STEP_NEXT_STEP, "error")
         if names:
             cause = f", because the compensation of {_join(names)} used up its attempts"
         elif line.parked.startswith(RAISED_PAST_PIVOT):
             if line.traceback:
                 cause = ", because its function raised an exception after the point of no return"
             return SagaSummary(f"It stopped{since}{cause}.", PAST_PIVOT_NEXT_STEP, "error")
-        elif line.parked.startswith("the saga function raised"):
+        elif line.parked.startswith(FUNCTION_RAISED):
             status = f"It stopped{since}, because its function raised an undeclared exception."
-            return SagaSummary(status, CORRECTED_CODE_NEXT_STEP, "error")
+            return SagaSummary(status, FUNCTION_NEXT_STEP, "error")
         return SagaSummary(
             f"It stopped{since}{cause}.", "It does not continue until an operator acts.", "error"
         )
@@ -202,7 +202,7 @@ class SagaExplainer(msgspec.Struct, frozen=True, kw_only=True):
 
     def _explain_limit(self, step: StepLine, work: Work) -> str:
         if work.max_attempts:
-            end = "the step fails" if work is step else "it waits for an operator"
+            end = "it is not retried" if work is step else "it waits for an operator"
             limit = f"After {work.max_attempts:,} failed attempts {end}; outages do not count."
             return limit if work.max_attempts > 1 else ""
         if work is step and step.pivot:

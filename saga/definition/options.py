@@ -16,7 +16,7 @@ from ..serialization.signature import UndeclaredErrors
 
 MAX_ATTEMPTS = 1000
 NETWORK_ATTEMPTS = 8
-"""Attempts on network errors for a step without `attempts`; they take about a minute."""
+"""Attempts on network errors before `exhausted="compensate"` applies; they take about a minute."""
 DEFAULT_BACKOFF = 0.5
 MAX_STEP_SECONDS = 24 * 3600.0
 MAX_SAGA_SECONDS = 10 * 365 * 24 * 3600.0

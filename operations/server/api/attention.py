@@ -18,6 +18,7 @@ from syncpoint.coordinator.model import Xid, id_time_ms
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.saga.core.failing import FailureKind
 from syncpoint.saga.core.marks import PAST_PIVOT_NEXT_STEP
+from syncpoint.saga.core.park_advice import find_next_step
 from syncpoint.saga.core.protocol import RAISED_PAST_PIVOT
 from syncpoint.saga.journal.monitor import StuckSaga
 
@@ -198,7 +199,7 @@ def _saga_item(saga: StuckSaga, poll: PollResult) -> AttentionItem:
     root = poll.services.find_root(status)
     is_child = root.run != status.run
     since_ms = (status.due_ms if saga.is_unowned else None) or status.began_ms
-    next_step = _SAGA_NEXT_STEPS.get(kind, _PARKED_NEXT_STEP)
+    next_step = _SAGA_NEXT_STEPS.get(kind) or find_next_step(status.parked) or _PARKED_NEXT_STEP
     if status.parked.startswith(RAISED_PAST_PIVOT):
         next_step = PAST_PIVOT_NEXT_STEP
     return AttentionItem(

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 import msgspec
 
 from syncpoint.saga.core.marks import PAST_PIVOT_NEXT_STEP
+from syncpoint.saga.core.park_advice import FUNCTION_NEXT_STEP
 
-from ...admin.saga_summary import CORRECTED_CODE_NEXT_STEP
 from ..api.schemas import Alert, AlertDetail, AttentionGroup, AvailableAction, SagaResponse
 
 _NO_WORKER = "no worker"
@@ -82,7 +82,7 @@ def _covers(alert: Alert, detail: AlertDetail, group: AttentionGroup) -> bool:
 
 def recommend_action(saga: SagaResponse) -> Recommendation | None:
     """Return the action that continues a saga once the cause is fixed, if one does."""
-    if saga.explanation.next.startswith((PAST_PIVOT_NEXT_STEP, CORRECTED_CODE_NEXT_STEP)):
+    if saga.explanation.next.startswith((PAST_PIVOT_NEXT_STEP, FUNCTION_NEXT_STEP)):
         return None
     own = {option.action: Recommendation(saga.saga, option) for option in saga.options}
     if saga.line.parked:

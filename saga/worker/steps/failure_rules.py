@@ -5,7 +5,10 @@ from __future__ import annotations
 import msgspec
 
 from syncpoint.coordinator.errors import TransactionAborted
-from syncpoint.coordinator.runtime.temporary_errors import is_network_error
+from syncpoint.coordinator.runtime.temporary_errors import (
+    is_network_error,
+    is_network_error_of_step,
+)
 
 from ...core.events import CallStep
 from ...core.model import OperationKind, StepMode
@@ -62,8 +65,7 @@ def classify_failure(
         is_outage |= parks or not has_limit
         parks = False  # another worker may have a valid login
 
-    is_temporary = attempt.has_requested_retry or is_network_error(error)
-    counts = not (parks or is_outage or (is_temporary and _has_free_retry(call, options)))
+    counts = not (parks or is_outage or _has_free_retry(call, options, attempt))
     is_limited = counts and has_limit
     is_aborted = call.started.kind.mode is not StepMode.PLAIN and (
         is_outage or isinstance(error, TransactionAborted | TimeoutError)
@@ -87,10 +89,16 @@ def has_attempt_limit(call: CallStep, options: StepOptions) -> bool:
     return options.compensation_attempts is not None
 
 
-def _has_free_retry(call: CallStep, options: StepOptions) -> bool:
-    """Return whether a temporary error is retried for free, as for steps without `attempts`."""
+def _has_free_retry(call: CallStep, options: StepOptions, attempt: FailedAttempt) -> bool:
+    """Return whether the error is temporary, and the step has no `attempts` that it would use."""
     if call.operation is not OperationKind.STEP or options.attempts is not None:
         return False
+    is_temporary = attempt.has_requested_retry or is_network_error_of_step(attempt.error)
     if call.started.kind.parks_after:  # as recorded when the step began
-        return True
-    return call.failures - call.outages + 1 < NETWORK_ATTEMPTS
+        if not attempt.has_timed_out:
+            return is_temporary
+        if options.timeout is not None:
+            return False
+    # The step is compensated at the end, or it has exceeded the timeout of all transactions.
+    has_retries_left = call.failures - call.outages + 1 < NETWORK_ATTEMPTS
+    return has_retries_left and (is_temporary or is_network_error(attempt.error))
