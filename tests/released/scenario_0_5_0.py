@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import signal
 from pathlib import Path
 
@@ -18,6 +19,17 @@ class Billing(Service):
 
     release = RELEASE_0_5_0
     app = "billing:coordinator"
+
+    def declare_error(self) -> None:
+        """Use a copy of the programs in which `bill` declares the exception that it raises."""
+        copy = self.folder / "upgraded"
+        shutil.copytree(self.programs, copy, ignore=shutil.ignore_patterns("*.tar.xz"))
+        service = copy / "billing.py"
+        upgraded = service.read_text().replace(
+            "@sagas.saga\nasync def bill(", "@sagas.saga(errors=(Declined,))\nasync def bill("
+        )
+        service.write_text(upgraded)
+        self.programs = copy
 
     def leave(self, version: Path, stage: str) -> None:
         """Run a stage of `leave.py`, which kills itself with work unfinished."""

@@ -35,6 +35,7 @@ asyncio.run(main())
 def test_billing_of_killed_version_is_finished(versions, log_url, present, tmp_path):
     writer, finisher = versions
     billing = Billing(tmp_path, log_url)
+    billing.declare_error()
     billing.leave(writer, "early")
     billing.leave(writer, "late")
     billing.run_command(present, "check", "--rollback-to", "0.9.0")
