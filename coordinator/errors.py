@@ -340,6 +340,9 @@ class SagaTerminated(CompensationFailed):
 class StepFailed(TransactionError):
     """A saga step raised an exception that it does not declare. The step has been compensated.
 
+    This needs `exhausted="compensate"`, or an operator who marks the step as failed. By default the
+    step is parked instead.
+
     The original exception is never raised, because it is not available when the saga resumes in
     another process.
 

@@ -200,8 +200,8 @@ class Sagas(SagaExtension):
         is a pivot, retriable or harmless, a step needs a compensation, marked with
         `@STEP.compensation`. `Sagas(...)` takes defaults for the retry and timeout options.
 
-        Network errors are failed or timed-out connections and the HTTP statuses 408, 425, 429, 502,
-        503 and 504, also as the cause of another exception. An outage of the log or of a
+        Network errors are failed or timed-out connections and the HTTP statuses 408, 425, 429, 500,
+        502, 503 and 504, also as the cause of another exception. An outage of the log or of a
         participant does not count as an attempt. Neither does a shortage of threads, memory,
         connections or file descriptors, until it has failed a step ten times in a row. After the
         pivot, every step is retried until it succeeds or raises one of its `errors`.
@@ -217,19 +217,20 @@ class Sagas(SagaExtension):
             errors: Exception types that guarantee the step had no effect. They propagate to the
                 saga function unchanged. An attribute that is not plain data needs an annotation in
                 the exception's `__init__`; otherwise only its text is recorded.
-            attempts: Maximum number of attempts on any other exception. After the last one the step
-                is compensated and `StepFailed` is raised. The default is one attempt, except
-                that network errors get eight attempts, which take about a minute. Not allowed for a
-                retriable step or a plain pivot.
-            exhausted: What follows the last attempt: `"compensate"`, the default, or `"park"`. A
-                parked step waits until an operator resumes it with new attempts, or until its saga
-                is cancelled or times out. It has no effect on a step that is retried indefinitely.
+            attempts: Maximum number of attempts on any other exception. By default a step has one
+                attempt, and network errors are retried until it succeeds. If you give a number,
+                they count too. Not allowed for a retriable step or a plain pivot.
+            exhausted: What follows the last attempt. With `"park"`, the default, the step waits
+                until an operator resumes it with new attempts, or until its saga is cancelled or
+                times out. With `"compensate"`, it is compensated and raises `StepFailed`, and the
+                default for network errors is eight attempts, which take about a minute. It has no
+                effect on a step that is retried indefinitely.
             backoff: Delay in seconds before the first retry. It doubles each time, up to 30.
                 A longer delay, of at most a day, applies to every retry. Each delay is shortened at
                 random by up to half, so that sagas do not retry together. Default: 0.5.
-            timeout: Seconds allowed for each attempt, also of the compensation. A plain step has no
-                default, since some take hours. Transactional and barrier steps default to the
-                `timeout` setting.
+            timeout: Seconds allowed for each attempt, also of the compensation. Exceeding it uses
+                up an attempt. A plain step has no default, since some take hours. Transactional and
+                barrier steps default to the `timeout` setting, which they may exceed eight times.
             pivot: Nothing is undone after this step. A plain pivot is retried until it succeeds.
             retriable: Retry the step until it succeeds.
             harmless: The step has nothing to undo.
@@ -309,9 +310,9 @@ class Sagas(SagaExtension):
             errors: Exception types that the function raises on purpose, to compensate the saga.
                 `StepFailed`, `TimeoutError`, `CancelledError` and the declared errors that its
                 steps have raised need no entry. Any other exception is logged at ERROR and counted.
-            undeclared_errors: The response to such an exception before the pivot: `"compensate"`,
-                or `"park"` until a process with corrected code continues the saga. Default: the
-                option of `Sagas`.
+            undeclared_errors: The response to such an exception before the pivot: `"park"` until a
+                process with corrected code continues the saga, or `"compensate"`. Default: the
+                option of `Sagas`, which is `"park"` unless you set it.
             cron: Start the saga at each occurrence of this cron expression. With six fields, the
                 first is seconds. The function's first `datetime` parameter gets the occurrence's
                 time, and any other parameter needs a default. Aliases like `@daily` also work.

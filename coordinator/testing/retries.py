@@ -48,8 +48,9 @@ def retry_limit(
     `RetryLimitExceeded`. Unless `saga_clock` is in use, the backoff of such steps is shortened to
     milliseconds. `clean_log` and the fixtures apply this limit; the innermost block takes effect.
 
-    The limit covers compensations, non-transactional pivots and the steps after a pivot. A saga
-    that `ConfigurationError` parks, such as for a missing barrier table, also fails the test.
+    The limit covers network errors, compensations, non-transactional pivots and the steps after a
+    pivot. A saga that `ConfigurationError` parks, such as for a missing barrier table, also fails
+    the test. Other parked sagas do not: their caller gets `TransactionError`, and a parent waits.
     Under `saga_clock`, raise the limit to simulate an outage of more than a few minutes.
 
     Args:

@@ -160,6 +160,7 @@ from .next_action import (
     will_retry,
 )
 from .older_readers import is_parking_fallback
+from .park_advice import FUNCTION_RAISED
 from .state import CallWait, ChildStopSchedule, SagaJournalState, StepOperation, StepState
 from .timers import TimerMismatch, TimerTracker, to_timeout_ms
 from .tracebacks import is_same_park
@@ -1114,7 +1115,7 @@ class SagaStateMachine:
         if self.journal_state.is_past_pivot:
             self._park(f"{RAISED_PAST_PIVOT} {_format_cause(cause)}")
         elif isinstance(outcome, FunctionRaised) and outcome.parks:
-            self._park(f"the saga function raised {_format_cause(cause)}")
+            self._park(f"{FUNCTION_RAISED} {_format_cause(cause)}")
         elif isinstance(outcome, FunctionRaised) and self._timers.is_turn_recorded:
             self._park(f"{RAISED_BEFORE_TIMER} {_format_cause(cause)}")
         else:

@@ -286,7 +286,7 @@ class DeclaredErrorCodec:
                 raise ConfigurationError(
                     f"errors of {step}: after {cls.__name__} it is not known whether the step "
                     "happened, perhaps at an earlier attempt. Declare exceptions that say that it "
-                    "did not; after any other the step is compensated"
+                    "did not; for `except StepFailed`, give the step exhausted='compensate'"
                 )
 
     def declares(self, error: BaseException) -> TypeGuard[Exception]:

@@ -94,6 +94,7 @@ from ..core.model import (
     StepResult,
     WriterToken,
 )
+from ..core.park_advice import FUNCTION_FIXES
 from ..core.protocol import SagaPhase, SagaStateMachine
 from ..definition.saga import SagaDefinition
 from ..journal import codec
@@ -474,7 +475,7 @@ class SagaDriver:
             )
             message = (
                 "it is {action} because {function} raised {error}, which it does not declare, at "
-                "{place}"
+                "{place}. {advice}"
             )
             log_saga(
                 logging.ERROR,
@@ -487,6 +488,7 @@ class SagaDriver:
                 function=self._saga.name,
                 error=raised.cause.error,
                 place=raised.place,
+                advice=FUNCTION_FIXES,
             )
             error = function.configuration_error
             observer = self._host.executor.find_observer()

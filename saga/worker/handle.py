@@ -38,6 +38,7 @@ from ..core import interventions
 from ..core.interventions import InterventionResult
 from ..core.model import CompensationCause, SagaFinished, SagaState
 from ..core.next_action import explain_parked_step
+from ..core.park_advice import FUNCTION_FIXES, FUNCTION_RAISED, STEP_FAILED_FIX, STEP_FIXES
 from ..core.state import SagaJournalState
 from ..core.timeline import Timeline, read_timeline
 from ..definition.remote import RemoteDefinition
@@ -172,9 +173,9 @@ class RunHandle:
                 )
             if is_durable and state.parked_steps and not _is_in_step():
                 raise TransactionError(
-                    f"saga {self._id} is parked, {explain_parked_step(state.parked_steps[0])}. Fix "
-                    f"the cause, run `syncpoint sagas resume {self._id}`, and ask for its result "
-                    "again"
+                    f"saga {self._id} is parked, {explain_parked_step(state.parked_steps[0])}. "
+                    f"{STEP_FIXES}. Then run `syncpoint sagas resume {self._id}`, and ask for its "
+                    f"result again. {STEP_FAILED_FIX}"
                 )
             if driver is None and state.parked:  # the code of this process may continue it
                 await engine.takeovers.load(self._id)
@@ -183,8 +184,9 @@ class RunHandle:
             blocked_seconds = blocked_seconds + backoff.delay if is_blocked else 0.0
             awaits_peer = has_seen_peers and blocked_seconds < HANDOVER_TIMEOUT
             if is_blocked and (state.parked or not awaits_peer) and not _is_in_step():
+                fixes = f". {FUNCTION_FIXES}" if state.parked.startswith(FUNCTION_RAISED) else ""
                 raise self._blocked_error(
-                    f"it is parked, {state.parked}" if state.parked else reason
+                    f"it is parked, {state.parked}{fixes}" if state.parked else reason
                 )
             is_long = driver is None and backoff.delay >= SHARED_POLL_AFTER
             if is_long and self._runs_elsewhere and _can_share_poll():

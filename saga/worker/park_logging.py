@@ -14,6 +14,7 @@ from syncpoint.coordinator.model import SagaStart
 from syncpoint.coordinator.runtime.commands import format_command
 
 from ..core.model import ParentLink
+from ..core.park_advice import STEP_FAILED_FIX, STEP_FIXES
 from ..core.state import StepState
 from ..journal.relatives import get_parent_link
 from ..journal.store import find_run
@@ -34,16 +35,19 @@ def log_parked(host: SagaEngine, start: SagaStart, step: StepState | None = None
     ancestor that is known.
     """
     subject = "the saga"
+    advice = "Fix the cause"
     command = format_command("sagas", "resume", start.saga, "--reason", "TEXT")
     if step is not None:
         kind = "the step" if step.compensation is None else "the compensation of"
         subject = f"{kind} {step.started.name}"
         if step.compensation is None and step.forward.mark_error:  # it needs another mark
             command = format_command("sagas", "show", start.saga)
+        if step.awaits_resume:
+            advice = f"{STEP_FIXES}. {STEP_FAILED_FIX}"
 
     def log_for(root: str) -> None:
-        message = "{subject} is parked, for {root}. Fix the cause, then run `{command}`"
-        fields = {"subject": subject, "root": root, "command": command}
+        message = "{subject} is parked, for {root}. {advice}. Then run `{command}`"
+        fields = {"subject": subject, "root": root, "advice": advice, "command": command}
         log_saga(logging.ERROR, "parked", start.saga, start.run, message, **fields)
 
     async def log_with_root(link: ParentLink) -> None:

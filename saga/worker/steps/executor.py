@@ -8,7 +8,7 @@ worker, such as an outage of the log or of a participant, says nothing about the
 use up an attempt. Neither does a configuration error, which parks the saga until an operator acts.
 
 An error caused by the network or by a temporarily busy or unavailable server says nothing about the
-request itself, so the step is retried before the saga is compensated.
+request itself, so by default the step is retried until it succeeds.
 
 A call that fails for lack of threads, files, memory or connections records nothing. It may have
 taken effect, and is repeated as after a crash: a step up to ten times, a compensation without
