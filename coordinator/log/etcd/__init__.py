@@ -5,7 +5,7 @@
     a decision with two branches    360 bytes for `retention`
     its completion and deletion     120 bytes until compaction, ten minutes at most
     an idempotency key              650 bytes for `key_retention`, with a short call
-    the id of a purged saga         340 bytes for `saga_id_retention`, a million at most
+    the id of a purged saga         340 bytes for `saga_id_retention`
 
 With default retention, the largest recommended quota of 8 GB holds about 120 keys a second.
 """

@@ -149,8 +149,8 @@ def _check_space(
     usage = f"{size // MEGABYTE} MB of a quota of {quota // MEGABYTE} MB"
     if size > QUOTA_WARNING_RATIO * quota:
         fix = (
-            "raise --quota-backend-bytes, or lower retention and key_retention and run "
-            "`syncpoint log shorten-retention`; then defragment"
+            "raise --quota-backend-bytes, or lower retention, key_retention and "
+            "saga_id_retention and run `syncpoint log shorten-retention`; then defragment"
         )
         return Finding(
             "space", Level.NOTE, f"{usage}: no transaction can begin once the quota is reached", fix

@@ -82,6 +82,7 @@ from . import claims, journals, metadata, records, tombstones
 from .bootstrap import lower_horizon, open_store, record_manual_restore, record_rollback
 from .copy import KeyCopyProgress, KeyValueExporter, KeyValueImporter, KeyValuePairs, import_log
 from .guard import GuardedStore, RollbackGuard
+from .older_readers import disable_id_limit
 from .proposals import JournalQueue, ProposalQueue
 from .search import collect, iter_candidates, scan_starts
 from .store import KeyRange, Keyspace, LogStore, parse_horizon, raise_as_unavailable
@@ -106,6 +107,7 @@ class KeyValueLog(ABC):
     _is_reconciled: bool
     _ended_runs: PurgeBacklog
     _tombstone_purger: tombstones.TombstonePurger
+    _has_disabled_id_limit: bool
 
     def __init__(self, location: object, prefix: str) -> None:
         self.location = location
@@ -219,6 +221,7 @@ class KeyValueLog(ABC):
         self._is_reconciled = False
         self._ended_runs = PurgeBacklog(store)
         self._tombstone_purger = tombstones.TombstonePurger(store)
+        self._has_disabled_id_limit = False
         self._identity = store.identity
         self._last_decided = None
         self._newest_ms = 0
@@ -515,7 +518,10 @@ class KeyValueLog(ABC):
             self._require_open(), self._ended_runs, limit, since_ms, ended_before_ms, keep
         )
         count = await self._run_write(operation)
-        self._tombstone_purger.added += count
+        if count and keep is not None and not self._has_disabled_id_limit:
+            with suppress(LogFull):  # the purge may free space for the next call
+                await self._run_write(disable_id_limit(self._require_open()))
+                self._has_disabled_id_limit = True
         return count
 
     async def forgotten_saga(self, saga: str) -> SagaRun | None:

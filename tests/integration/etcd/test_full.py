@@ -13,7 +13,6 @@ from syncpoint.coordinator.embedded.etcd import OLD, QUICK, EmbeddedEtcd
 from syncpoint.coordinator.errors import LogFull, LogUnavailable
 from syncpoint.coordinator.log.base import Log, Proposal
 from syncpoint.coordinator.log.etcd import EtcdLog
-from syncpoint.coordinator.log.kv import tombstones
 from syncpoint.coordinator.log.kv.store import LogStore
 from syncpoint.coordinator.stores.etcd.client import EtcdStore
 from syncpoint.coordinator.stores.etcd.messages import EtcdURL
@@ -118,21 +117,6 @@ async def test_full_log_purges_below_horizon(small_etcd: EmbeddedEtcd) -> None:
     assert assert_recorded(
         await log.propose(Proposal(full, harness.commit(full, "orders")))
     ).created
-    await harness.close()
-
-
-async def test_oldest_tombstones_are_purged_over_limit(
-    small_etcd: EmbeddedEtcd, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(tombstones, "MAX_TOMBSTONES", 2)
-    harness = LogHarness(lambda: EtcdLog(EtcdURL.parse(small_etcd.url(new_prefix()))))
-    log = await harness.open()
-    for number in range(5):
-        await create_finished_saga(harness, log, f"{number}", number)
-    assert await log.forget_sagas(10, ended_before_ms=5, keep=make_tombstone) == 5
-    assert [await log.forget_ids(2, ended_before_ms=1) for _ in range(3)] == [2, 1, 0]
-    kept = [number for number in range(5) if await log.forgotten_saga(f"{number}")]
-    assert kept == [3, 4]
     await harness.close()
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+import msgspec
 import pytest
 
 from syncpoint.coordinator.log import open_log
@@ -206,39 +207,21 @@ async def test_paxos_trims_a_bounded_number_of_rows_at_a_time(harness, monkeypat
     assert trims >= 5
 
 
-async def test_id_limit_holds_across_segments_and_processes(monkeypatch):
-    monkeypatch.setattr(tombstones, "MAX_TOMBSTONES", 10)
-    monkeypatch.setattr(tombstones, "SEGMENT_SIZE", 4)
-    monkeypatch.setattr(tombstones, "COUNT_PAGE_SIZE", 2)
-    shelf = MemoryStoreState()
-    harness = LogHarness(lambda: OptimisticLog(shelf))
-    logs = [await harness.open(), await harness.open()]
-    for turn in range(6):
-        log, end = logs[turn % 2], 5 * turn + 5
-        for number in range(end - 5, end):
-            await create_finished_saga(harness, log, f"{number}", number)
-        assert await log.forget_sagas(10, ended_before_ms=end, keep=make_tombstone) == 5
-        while await log.forget_ids(3, ended_before_ms=0):
-            pass
-        kept = [number for number in range(end) if await log.forgotten_saga(f"{number}")]
-        assert kept == list(range(max(end - 10, 0), end))
-    await harness.close()
-
-
-async def test_id_limit_does_not_count_ids_that_expired_out_of_order(monkeypatch):
-    monkeypatch.setattr(tombstones, "MAX_TOMBSTONES", 10)
-    monkeypatch.setattr(tombstones, "SEGMENT_SIZE", 4)
-    shelf = MemoryStoreState()
-    harness = LogHarness(lambda: OptimisticLog(shelf))
+async def test_ids_are_kept_beyond_a_million():
+    harness = LogHarness(lambda: OptimisticLog(MemoryStoreState()))
     log = await harness.open()
-    for end in range(4, 24, 4):
-        for number in range(end - 4, end):
-            await create_finished_saga(harness, log, f"{number}", number)
-        await log.forget_sagas(10, ended_before_ms=end, keep=make_tombstone)
-        assert await log.forget_ids(3, ended_before_ms=0) == 0
-        while await log.forget_ids(3, since_ms=4, ended_before_ms=end + 1):
-            pass
-    assert [number for number in range(20) if await log.forgotten_saga(f"{number}")] == [0, 1, 2, 3]
+    for number in range(5):
+        await create_finished_saga(harness, log, f"{number}", number)
+    assert await log.forget_sagas(10, ended_before_ms=5, keep=make_tombstone) == 5
+    # The sum by which 0.9.0 decides whether to delete ids early.
+    (count,) = await log._store.read_keys(log.layout.id_count)
+    assert sum(size for _, size in msgspec.msgpack.decode(count.value)) < -(10**12)
+
+    two_million = msgspec.msgpack.encode([(bytes(8) + b"0", 1), (b"\x01", 2_000_000)])
+    await log._store.write(KVTransaction(then=(Put(log.layout.id_count, two_million),)))
+    assert await log.forget_ids(10, ended_before_ms=0) == 0
+    assert await log.forget_ids(10, ended_before_ms=2) == 2
+    assert [number for number in range(5) if await log.forgotten_saga(f"{number}")] == [2, 3, 4]
     await harness.close()
 
 
