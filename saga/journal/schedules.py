@@ -12,7 +12,6 @@ condition does. So no id stays reserved for long.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, tzinfo
@@ -30,10 +29,8 @@ from syncpoint.coordinator.log.base import Log
 from syncpoint.coordinator.log.journal import Journal
 from syncpoint.coordinator.log.registers import RegisterSpace, RegisterValue
 from syncpoint.coordinator.model import RunId, SagaStart
-from syncpoint.coordinator.runtime.log_setup import emit
 
 from ..core.service import ServiceIdentity
-from ..log_records import logger
 from ..serialization.values import RecordedValueCodec
 from . import codec
 
@@ -57,12 +54,11 @@ _FIELDS = (
     ("second", "minute", 60),
     ("minute", "hour", 60),
     ("hour", "day", 24),
-    ("day", "month", None),
+    ("day", "month", 31),
     ("month", "year", 12),
     ("weekday", "week", 7),
 )
-"""Each field's name, the period after which it starts over, and its number of values if fixed."""
-_MAX_DAYS = 31
+"""Each field's name, the period after which it starts over, and its number of values."""
 
 _ARGUMENTS = RecordedValueCodec(dict[str, datetime], "the time of an occurrence")
 """Keeps the time zone, of which plain JSON has only the offset."""
@@ -157,29 +153,25 @@ def create_schedule(owner: str, cron: Any, **options: Any) -> Schedule | None:
         )
     except ConfigurationError as error:
         problem = str(error)
-    if problem:
+    if problem := problem or _explain_oversized_step(cron):
         raise ConfigurationError(f"{owner}: {problem}")
-    for why in _explain_misleading_steps(cron):
-        message = "{function}: cron is {cron:r}, and {why}. List the values if that is intended"
-        emit(logger, logging.WARNING, "cron-step", message, function=owner, cron=cron, why=why)
     return schedule
 
 
-def _explain_misleading_steps(cron: str) -> Iterator[str]:
-    """Describe each step of a valid expression that is not the interval between its matches."""
+def _explain_oversized_step(cron: str) -> str:
+    """Describe a step of a valid expression that is larger than its field, if there is one."""
     fields = cron.split()
     for field, (name, period, size) in zip(fields, _FIELDS[-len(fields) :], strict=True):
         for term in field.split(","):
-            values, _, step = term.partition("/")
-            if not step:
-                continue
-            count = size or _MAX_DAYS
-            is_whole = values in ("*", f"0-{count - 1}", f"1-{count}")
-            repeats = is_whole or (values.isdigit() and int(values) + int(step) < count)
-            if int(step) > count:
-                yield f"{term} in the {name} field matches once in every {period}"
-            elif repeats and int(step) > 1 and (size is None or size % int(step)):
-                yield f"{term} in the {name} field starts over every {period}, so its gaps differ"
+            step = term.partition("/")[2]
+            if step and int(step) > size:
+                return (
+                    f"cron is {cron!r}, but a step counts only within its field, so {term} in the "
+                    f"{name} field would match once in every {period}: give a step of at most "
+                    f"{size}, or list the values. Every 90 minutes, for example, takes two "
+                    'schedules, "0 0-21/3 * * *" and "30 1-22/3 * * *"'
+                )
+    return ""
 
 
 class ScheduleRecord(msgspec.Struct, frozen=True):

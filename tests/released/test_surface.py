@@ -27,6 +27,7 @@ OPENAPI_PROSE = ("description", "summary", "title", "version")
 BREAKS = (
     "had own_tasks=False",
     "had unenlisted_work='warn'",
+    " cron-step is gone",
     " key-of-other-service is gone",
     " late-commit is gone",
     " not-enlisted is gone",

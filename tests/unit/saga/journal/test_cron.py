@@ -8,7 +8,16 @@ from itertools import islice
 import pytest
 
 from syncpoint import ConfigurationError, Coordinator, Sagas
-from syncpoint.saga.journal.schedules import MAX_CATCH_UP, Schedule, create_schedule
+from syncpoint.saga.core.service import ServiceIdentity
+from syncpoint.saga.journal.schedules import (
+    MAX_CATCH_UP,
+    Schedule,
+    ScheduleRecord,
+    create_schedule,
+    list_schedules,
+    remove_schedule,
+    write_record,
+)
 
 MINUTE = 60_000
 
@@ -108,21 +117,35 @@ def test_alias_is_stored_as_five_fields(alias, first) -> None:
 
 
 @pytest.mark.parametrize(
-    ("cron", "warning"),
+    ("cron", "problem"),
     [
-        ("*/90 * * * *", "minute field matches once in every hour"),
-        ("1,5-59/90 * * * * *", "second field matches once in every minute"),
+        ("*/90 * * * *", "minute field would match once in every hour: .* at most 60"),
+        ("1,5-59/90 * * * * *", "second field would match once in every minute"),
         ("0 */36 * * *", "once in every day"),
         ("0 0 */45 * *", "once in every month"),
+        ("0 0 1 */18 *", "once in every year"),
         ("0 0 * * */14", "once in every week"),
-        ("*/45 * * * *", "starts over every hour"),
-        ("0-59/45 * * * *", "starts over every hour"),
-        ("5/45 * * * *", "starts over every hour"),
-        ("0 0 */14 * *", "starts over every month"),
-        ("*/15 */60 9-17/5 */1 */3 *", ""),
     ],
 )
-def test_step_that_is_not_the_interval_is_reported(cron, warning, caplog) -> None:
+def test_step_larger_than_its_field_is_rejected(cron, problem) -> None:
+    with pytest.raises(ConfigurationError, match=problem):
+        create_schedule("report", cron)
+
+
+@pytest.mark.parametrize(
+    "cron", ["*/45 * * * *", "5/45 * * * *", "0 0 */2 * *", "0 */24 * * *", "*/60 9-17/5 */1 */3 *"]
+)
+def test_step_within_its_field_is_accepted(cron, caplog) -> None:
     assert create_schedule("report", cron).cron == cron
-    assert len(caplog.records) == bool(warning)
-    assert warning in caplog.text
+    assert not caplog.records
+
+
+async def test_stored_schedule_with_oversized_step_is_listed_and_removed() -> None:
+    async with Coordinator("memory:", cluster="shop") as coordinator:
+        log = coordinator._require_engine().log
+        service = ServiceIdentity("orders")
+        record = ScheduleRecord("report", service, Schedule("*/90 * * * *"), "member", 0, 0)
+        await write_record(log, "report", record, None)
+        assert (await list_schedules(log))["report"].next_ms == 60 * MINUTE
+        await remove_schedule(log, "report")
+        assert not await list_schedules(log)
