@@ -174,7 +174,7 @@ async def test_waiting_order_names_the_child_that_has_no_worker(shop, capsys, fo
 @BOTH_FORMS
 @pytest.mark.parametrize(("sku", "function"), [("chair", "reserve"), ("boxed", "pack")])
 async def test_undone_order_shows_its_descendants_error(shop, capsys, form, sku, function):
-    await shop.start_stock()
+    await shop.start_stock(exhausted="compensate")
     await shop.place(form, sku)
     saga = await shop.until_status("was compensated")
     page, listed, shown, _ = outputs = await shop.show_everywhere(capsys)

@@ -102,20 +102,20 @@ class Shop(AsyncExitStack):
     @asynccontextmanager
     async def run_payments(self, service="payments", **options):
         coordinator = self.create_coordinator()
-        sagas = Sagas(coordinator, service=service, undeclared_errors="park", **options)
+        sagas = Sagas(coordinator, service=service, **options)
 
-        @sagas.step(harmless=True, attempts=1, exhausted="park")
+        @sagas.step(harmless=True)
         async def check() -> None:
             self._meet("step")
             if self.fault == "running":
                 self.has_met_fault = True
                 await self.repaired.wait()
 
-        @sagas.step(harmless=True, attempts=1)
+        @sagas.step(harmless=True, exhausted="compensate")
         async def validate() -> None:
             self._meet("compensated")
 
-        @sagas.step(pivot=True, transactional=True, attempts=1, exhausted="park")
+        @sagas.step(pivot=True, transactional=True)
         async def book() -> None:
             self._meet("pivot")
             self.charges += 1
