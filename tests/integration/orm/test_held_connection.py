@@ -129,6 +129,22 @@ async def test_strict_session_discards_its_unsent_changes_after_a_helper_wrote(m
 
 
 @on_postgres
+async def test_session_that_read_and_added_before_the_call_flushes_in_it(app):
+    def endpoint(session):
+        session.add(Note(id=2))
+        session.commit()
+
+    def request():
+        with app.sessions() as session:
+            count(session)
+            session.add(Note(id=1))
+            app.call(partial(endpoint, session))
+
+    await app.outside(request)
+    assert app.stored == [1, 2]
+
+
+@on_postgres
 async def test_helper_chooses_the_isolation_level_of_a_held_connection(app):
     def endpoint(session):
         session.add(Note(id=1))
