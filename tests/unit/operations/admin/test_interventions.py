@@ -352,7 +352,7 @@ async def test_terminate_releases_locks_without_a_worker():
 async def test_terminated_child_fails_its_parent():
     shop = StuckOrderService("charge")
 
-    @shop.sagas.step(harmless=True, errors=(SagaTerminated,))
+    @shop.sagas.step(harmless=True, exhausted="compensate")
     async def place() -> int:
         return await shop.order.with_id("o")()
 

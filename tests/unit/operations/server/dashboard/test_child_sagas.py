@@ -195,7 +195,7 @@ async def test_undone_order_shows_its_descendants_error(shop, capsys, form, sku,
 @pytest.mark.parametrize(
     ("options", "condition", "verb"),
     [
-        ({"exhausted": "park"}, "is parked", "resume"),
+        ({}, "is parked", "resume"),
         ({"attempts": 2, "backoff": 3600}, "is failing with LookupError", "retry"),
     ],
 )
@@ -243,7 +243,7 @@ async def test_commands_take_the_listed_id_and_answer_with_labels(shop, capsys):
 
 
 async def test_handled_failure_is_not_blamed_and_a_compensations_child_is(shop):
-    await shop.start_stock()
+    await shop.start_stock(exhausted="compensate")
     await shop.place("tolerant", "chair")
     assert (await shop.until_status("the event paid"))["blocker"] is None
     await shop.sagas.send("ORD-400", "paid", False)
