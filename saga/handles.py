@@ -8,6 +8,7 @@ from typing import Any, Protocol, TypeVar
 from syncpoint.coordinator.transaction.context import note_write
 
 from .core.model import SagaState
+from .django_connections import outside_atomic
 
 T = TypeVar("T", covariant=True)
 
@@ -141,7 +142,8 @@ class BlockingHandleAdapter:
 
     def send(self, event: str, value: object = None, *, key: str | None = None) -> None:
         note_write()
-        self._wait(self._handle.send(event, value, key=key))
+        with outside_atomic(f"event {event}"):
+            self._wait(self._handle.send(event, value, key=key))
 
     def cancel(self, reason: str) -> None:
         self._wait(self._handle.cancel(reason))

@@ -56,7 +56,7 @@ class SagaRegistry:
         self.steps: dict[str, StepFunction[..., Any, Any]] = {}
         self.functions: dict[str, SagaFunction[..., Any, Any]] = {}
         self.instances = InstanceRegistry()
-        self.context_variables = ContextVariables()
+        self.context_variables = ContextVariables(self._list_code)
         self.has_remote_sagas = False
 
     def define_step(
@@ -102,6 +102,13 @@ class SagaRegistry:
     def list_sagas(self) -> list[SagaDefinition]:
         """Return the definitions of all saga functions."""
         return list(map(get_definition, self.functions.values()))
+
+    def _list_code(self) -> list[object]:
+        """Return the functions that sagas run, and the objects of those that are methods."""
+        steps = self.list_steps()
+        compensations = [step.compensator for step in steps if step.compensator is not None]
+        functions = [each.function for each in (*self.list_sagas(), *steps, *compensations)]
+        return [*functions, *self.instances.list_instances()]
 
     def get_error_codecs(self) -> dict[str, DeclaredErrorCodec]:
         """Return the codec of the declared errors of each step and saga function."""

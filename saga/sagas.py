@@ -37,7 +37,7 @@ from .definition.step import (
     StepKeywords,
     Unknown,
 )
-from .django_connections import warn_if_in_atomic
+from .django_connections import outside_atomic
 from .handles import BlockingHandle, BlockingHandleAdapter, Handle
 from .journal import starts
 from .journal.listing import ListedSaga, TimeBound, list_summaries, parse_cursor, select_sagas
@@ -518,11 +518,11 @@ class Sagas(SagaExtension):
         return variable
 
     def ignore_context_variable(self, variable: ContextVar[Any] | str) -> None:
-        """Silence the warning about an undeclared context variable that steps do not need.
+        """Let sagas start while a context variable that their steps do not need is set.
 
-        The internal variables of common libraries, such as OpenTelemetry, structlog, asgiref and
-        Flask, are ignored by default. Any other undeclared variable that the saga function sets
-        reaches its steps, but is lost if another process takes over during compensation.
+        Otherwise a variable that is set but not declared makes the start raise
+        `ConfigurationError`, or parks the saga if the saga function has set it. The variables that
+        installed libraries keep for themselves are ignored by default.
 
         Args:
             variable: The variable or its name. It is neither recorded nor passed to steps.
@@ -620,7 +620,8 @@ class Sagas(SagaExtension):
             SagaEnded: The saga no longer accepts events.
             IdempotencyKeyConflict: The key was already used with a different value.
             TransactionError: The value does not match the type that the saga waits for.
-            ConfigurationError: The transaction was begun by another service or coordinator.
+            ConfigurationError: The transaction was begun by another service or coordinator, or the
+                caller is in a plain Django `atomic()` block.
             LogUnavailable: The event may have been sent. Send it again with the same key.
         """
         await event_delivery.send(
@@ -713,7 +714,8 @@ class BlockingSagas:
     ) -> None:
         """Send an event to a saga and block until it is recorded; see `Sagas.send`."""
         note_write()
-        self._wait(self._sagas.send(saga_id, event, value, key=key))
+        with outside_atomic(f"event {event}"):
+            self._wait(self._sagas.send(saga_id, event, value, key=key))
 
     def enqueue(
         self,
@@ -726,10 +728,12 @@ class BlockingSagas:
         ahead: timedelta | None = None,
     ) -> BlockingHandle[Any]:
         """Enqueue a saga by name, without its code; see `Sagas.enqueue`."""
-        warn_if_in_atomic(str(name))
         note_write()
-        pending = self._sagas.enqueue(name, arguments, id=id, service=service, at=at, ahead=ahead)
-        return self(self._wait(pending))
+        with outside_atomic(f"saga {name}"):
+            pending = self._sagas.enqueue(
+                name, arguments, id=id, service=service, at=at, ahead=ahead
+            )
+            return self(self._wait(pending))
 
     def handle(self, saga_id: str) -> BlockingHandle[Any]:
         """Get a blocking handle for a saga by id; see `Sagas.handle`."""

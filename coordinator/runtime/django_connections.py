@@ -1,4 +1,4 @@
-"""Clean up Django's database connections in Syncpoint's own threads, without importing Django.
+"""Inspect and clean up Django's database connections, without importing Django.
 
 No outcome depends on the cleanup, so its errors are ignored.
 """
@@ -6,8 +6,13 @@ No outcome depends on the cleanup, so its errors are ignored.
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from contextlib import suppress
+from contextvars import ContextVar
 from typing import Any
+
+callback_depths: ContextVar[dict[str, int] | None] = ContextVar("syncpoint_on_commit", default=None)
+"""In `call_on_commit`, the number of `atomic()` blocks that each alias had before the callback."""
 
 
 def list_connections() -> list[Any]:
@@ -16,6 +21,17 @@ def list_connections() -> list[Any]:
     if connections is None or not sys.modules["django.conf"].settings.configured:
         return []
     return list(connections.all(initialized_only=True))
+
+
+def call_on_commit(callback: Callable[[], object]) -> object:
+    """Run an `on_commit` callback of a global transaction, which plain blocks may surround."""
+    token = callback_depths.set(
+        {each.alias: len(each.atomic_blocks) for each in list_connections()}
+    )
+    try:
+        return callback()
+    finally:
+        callback_depths.reset(token)
 
 
 def recycle_connections() -> None:

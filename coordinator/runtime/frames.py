@@ -44,7 +44,15 @@ def is_user_frame(frame: FrameType) -> bool:
     file = PurePath(frame.f_code.co_filename)
     if is_syncpoint_frame(frame) or not file.is_absolute():  # <frozen importlib>, for instance
         return False
-    return _SITE_DIRECTORIES.isdisjoint(file.parts) and _STDLIB_PATH not in file.parents
+    return not (is_in_site_directory(file) or is_standard_library(file))
+
+
+def is_in_site_directory(file: PurePath) -> bool:
+    return not _SITE_DIRECTORIES.isdisjoint(file.parts)
+
+
+def is_standard_library(file: PurePath) -> bool:
+    return _STDLIB_PATH in file.parents and not is_in_site_directory(file)
 
 
 def describe_frame(frame: FrameType, line: int | None = None) -> str:

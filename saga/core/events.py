@@ -55,6 +55,8 @@ class StepCommand(msgspec.Struct, frozen=True, gc=False):
     """Describes an earlier call without `await`, if any. The step may not start in that case."""
     context: bytes = b""
     """The value for `StepStarted.context`. It is not compared at replay."""
+    undeclared_variable: str = ""
+    """Describes a context variable that would be lost. It parks the saga if the step is new."""
 
 
 class TimerCommand(msgspec.Struct, frozen=True, gc=False):

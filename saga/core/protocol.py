@@ -538,6 +538,8 @@ class SagaStateMachine:
                 self._record_old_reader_guard()
         elif expected is not None:
             self._park_diverged(expected, f"requests {_format_call(command)}")
+        elif command.undeclared_variable:
+            self._park(command.undeclared_variable)
         elif self._may_exceed_journal():
             started = StepStarted(
                 command.step, command.name, command.arguments, command.kind, context=command.context

@@ -25,7 +25,7 @@ from syncpoint.coordinator.runtime import asyncio_compat
 from syncpoint.coordinator.runtime.former_names import keep_former_names
 from syncpoint.coordinator.transaction.context import active_transaction, note_write
 
-from ..django_connections import warn_if_in_atomic
+from ..django_connections import outside_atomic
 from ..handles import BlockingHandle, BlockingHandleAdapter, Handle
 from ..replay.runner import FunctionRunner, RecordedSaga
 from ..replay.static_check import check_deterministic
@@ -132,7 +132,10 @@ class SagaInvocation(Generic[P, R, H]):
                 )
             return await (await start()).result()
 
-        return result() if self._saga.is_async else self._starter.wait(result())  # type: ignore
+        if self._saga.is_async:
+            return result()  # type: ignore[return-value]
+        with outside_atomic(f"saga {self._saga.name}"):
+            return self._starter.wait(result())  # type: ignore[no-any-return]
 
     def start(self, *args: P.args, **kwargs: P.kwargs) -> H:
         """Start the saga without waiting for it to end.
@@ -148,7 +151,8 @@ class SagaInvocation(Generic[P, R, H]):
             return start()  # type: ignore[return-value]
         note_write()  # here too, because the rest does not run in this thread
         wait = self._starter.wait
-        return BlockingHandleAdapter(wait(start()), wait)  # type: ignore[return-value]
+        with outside_atomic(f"saga {self._saga.name}"):
+            return BlockingHandleAdapter(wait(start()), wait)  # type: ignore[return-value]
 
     def _bind_start(self, args: Any, kwargs: Any) -> Callable[[], Coroutine[Any, Any, Handle[Any]]]:
         """Encode the arguments and return a function that starts the saga."""
@@ -160,8 +164,6 @@ class SagaInvocation(Generic[P, R, H]):
             )
         self._saga.check_not_replaced()
         arguments = self._saga.arguments_codec.encode(args, kwargs)
-        if self._at is not None:
-            warn_if_in_atomic(self._saga.name)
         return partial(
             self._starter.start,
             self._saga,

@@ -2,7 +2,8 @@
 
 The start record holds the caller's values of the declared variables. A `StepStarted` event holds
 the changes that the saga function had made when it called the step, because a saga that is being
-compensated is not replayed. Undeclared variables are never recorded, only reported.
+compensated is not replayed. An undeclared variable may hold a secret, so it is never
+recorded. If it is the application's, the saga or the step does not start.
 
 The `decimal` context is recorded in the same way if it differs from `decimal.DefaultContext`.
 """
@@ -11,7 +12,7 @@ from __future__ import annotations
 
 import decimal
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from typing import Any
@@ -24,6 +25,7 @@ from syncpoint.coordinator.values.stored import secrets_and_extras
 
 from ..core.model import ContextValue, StepId, StepStarted
 from ..serialization.values import MAX_VALUE_BYTES, RecordedValueCodec, digest
+from .variable_owners import VariableOwners
 
 logger = logging.getLogger("syncpoint.sagas")
 
@@ -59,7 +61,7 @@ FRAMEWORK_NAMES = frozenset(
         "thread_sensitive_context",  # asgiref
     }
 )
-"""Variables that libraries set for their own use. They are not reported."""
+"""Variables that libraries set for their own use. They need no search for their owner."""
 
 DECIMAL_CONTEXT = "decimal.getcontext()"
 """The name under which the `decimal` context is recorded. 0.3.0 leaves such a saga to others."""
@@ -68,21 +70,13 @@ _DECIMAL_OPTIONS = ("prec", "rounding", "Emin", "Emax", "capitals", "clamp")
 MAX_WARNINGS = 1000
 """Bounds the memory and the log output of a program that generates variable names."""
 
-_DECLARE = (
-    "Declare it with sagas.context_variable(variable, type), or silence this warning with "
-    "sagas.ignore_context_variable(variable)"
-)
-_SET_BY_CALLER = (
-    "saga {saga} was started with the undeclared context variable {variable!r} set; the saga "
-    f"and its steps will not see that value. {_DECLARE}"
-)
-_SET_BY_FUNCTION = (
-    "saga {saga} sets the undeclared context variable {variable!r}; its steps see the value, "
-    f"but after a crash or restart their compensations may not. {_DECLARE}"
+_FIXES = (
+    "Declare it with sagas.context_variable(variable, type), or if steps do not need it, call "
+    "sagas.ignore_context_variable({name!r})"
 )
 _LOST = (
     "saga {saga} had set the context variable {variable!r}, undeclared, in another process; the "
-    f"value was not recorded, so a step or compensation runs here without it. {_DECLARE}"
+    "value was not recorded, so a step or compensation runs here without it"
 )
 _DECLARED_LATER = (
     "saga {saga} was started by a process that did not declare the context variable {variable!r}; "
@@ -108,7 +102,10 @@ class _Declaration(msgspec.Struct, frozen=True):
 
 
 class _StepChanges(msgspec.Struct, frozen=True, array_like=True):
-    """Content of `StepStarted.context`: changed declared values and undeclared variables' names."""
+    """Content of `StepStarted.context`: the changed values of declared variables.
+
+    Only 0.9.0 and earlier releases start a step with `undeclared` variables, whose names they list.
+    """
 
     values: dict[str, bytes]
     undeclared: list[str]
@@ -127,7 +124,9 @@ _changes_decoder = msgspec.msgpack.Decoder(_StepChanges)
 class ContextVariables:
     """The context variables that one `Sagas` object declares or ignores."""
 
-    def __init__(self) -> None:
+    def __init__(self, list_code: Callable[[], Iterable[object]] = tuple) -> None:
+        """See `VariableOwners` for `list_code`."""
+        self._owners = VariableOwners(list_code)
         self.declared: dict[str, _Declaration] = {}
         self._variables: set[ContextVar[Any]] = set()
         self._ignored: set[str] = set()
@@ -150,7 +149,7 @@ class ContextVariables:
         self._variables.add(variable)
 
     def ignore(self, variable: ContextVar[Any] | str) -> None:
-        """Stop reporting a variable; see `Sagas.ignore_context_variable`."""
+        """Allow a variable to be undeclared; see `Sagas.ignore_context_variable`."""
         if not isinstance(variable, ContextVar | str):
             raise ConfigurationError(
                 f"sagas.ignore_context_variable({variable!r:.80}): pass a ContextVar or its name"
@@ -158,14 +157,18 @@ class ContextVariables:
         self._ignored.add(variable if isinstance(variable, str) else variable.name)
 
     def record(self, saga: str) -> dict[str, ContextValue]:
-        """Encode the caller's declared variables for a start record, and report undeclared ones.
+        """Encode the caller's declared variables for a start record.
 
         Raises:
+            ConfigurationError: One of the application's variables is set but not declared.
             TransactionError: A value does not fit its declared type, or is too large.
         """
         context = copy_context()
-        for variable in self.find_undeclared(context):
-            self.emit_once(_SET_BY_CALLER, saga=saga, variable=variable.name)
+        if name := self.find_rejected(context):
+            raise ConfigurationError(
+                f"saga {saga} was not started: the undeclared context variable {name!r} is set, "
+                f"and its steps would not see that value. {_FIXES.format(name=name)}"
+            )
         recorded = {}
         for name, declaration in self.declared.items():
             data = declaration.encode(context)
@@ -183,8 +186,14 @@ class ContextVariables:
         _check_size(size, f"the context variables of saga {saga}")
         return recorded
 
+    def find_rejected(self, context: Context) -> str:
+        """Return the name of an undeclared variable of the application in `context`, or ""."""
+        undeclared = self.find_undeclared(context)
+        names = self._owners.select_own(undeclared) if undeclared else []
+        return (names[0] or "without a name") if names else ""
+
     def find_undeclared(self, context: Context) -> dict[ContextVar[Any], Any]:
-        """Return the application's variables in `context` that are neither declared nor ignored."""
+        """Return the variables in `context` that are neither declared nor ignored."""
         return {
             variable: value
             for variable, value in context.items()
@@ -219,7 +228,7 @@ class ContextVariables:
         if key in self._warned or variable in self._ignored or len(self._warned) >= MAX_WARNINGS:
             return
         self._warned.add(key)
-        emit(logger, logging.WARNING, "context", message, saga=saga, variable=variable)
+        emit(logger, logging.WARNING, "context-missing", message, saga=saga, variable=variable)
 
 
 class SagaContext:
@@ -261,6 +270,14 @@ class SagaContext:
         for name in self._variables.declared.keys() - self._recorded.keys():
             self._variables.emit_once(_DECLARED_LATER, saga=self._saga, variable=name)
 
+    def explain_undeclared(self, step: str, context: Context) -> str:
+        """Return why a step that is called in `context` must not start, or an empty string."""
+        name = self._variables.find_rejected(context) if context else ""
+        return name and (
+            f"the saga function calls {step} with the undeclared context variable {name!r} set, "
+            f"whose value a restart would lose. {_FIXES.format(name=name)}"
+        )
+
     def capture(self, step: StepId, arguments: bytes, context: Context) -> bytes:
         """Encode how `context`, in which `step` is called, differs from the saga's start.
 
@@ -288,10 +305,7 @@ class SagaContext:
             size = len(arguments) + sum(map(len, values.values()))
             _check_size(size, f"the arguments and changed context variables of step {step}")
         self._call_sites[step] = _CallSite(values, undeclared)
-        names = sorted(variable.name for variable in undeclared)
-        for name in names:
-            self._variables.emit_once(_SET_BY_FUNCTION, saga=self._saga, variable=name)
-        return msgspec.msgpack.encode(_StepChanges(values, names))
+        return msgspec.msgpack.encode(_StepChanges(values, [])) if values else b""
 
     def enter_step(self, started: StepStarted) -> None:
         """Set the variables for a step or its compensation in the current, empty context.

@@ -304,7 +304,10 @@ class FunctionRunner(DeterministicLoop):
         key = StepId(f"{call}:{self._next_occurrence(call)}")
         call_site = copy_context() if self.thread is None else self.thread.context
         context = self._context.capture(key, arguments, call_site)
-        command = StepCommand(key, step.name, arguments, step.policy, self.missing_await, context)
+        undeclared = self._context.explain_undeclared(step.name, call_site)
+        command = StepCommand(
+            key, step.name, arguments, step.policy, self.missing_await, context, undeclared
+        )
         self._seen_values.append(arguments)
         match await self._issue(key, command):
             case StepResult(value):

@@ -38,6 +38,10 @@ class InstanceRegistry:
         for cls in type(instance).__mro__[:-1]:
             self._by_class[cls] = instance
 
+    def list_instances(self) -> list[object]:
+        """Return the registered instances. One may occur several times."""
+        return list(self._by_class.values())
+
     def get(self, cls: type, method_name: str) -> object:
         """Return the instance for a method of `cls`, or raise `ConfigurationError`."""
         instance = self._by_class.get(cls)

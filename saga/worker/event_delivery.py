@@ -38,6 +38,7 @@ from syncpoint.coordinator.transaction.transaction import RunningTransaction
 from ..core import interventions
 from ..core.model import EventSent, SagaFinished, SagaState
 from ..core.state import SagaJournalState
+from ..django_connections import ensure_outside_atomic
 from ..journal import codec, envelopes, store
 from ..log_records import log_saga
 from .steps.step_context import check_can_send
@@ -75,6 +76,7 @@ async def send(
 ) -> None:
     """Implement `Sagas.send`. `exact` means that `saga_id` is already the id in the log."""
     check_can_send(event, key)
+    await ensure_outside_atomic(f"event {event}")
     note_write()
     sent = store.create_event(event, value, key, runtime.registry.services.name)
     engine = runtime.engine()

@@ -25,6 +25,7 @@ from ..core.model import REMOTE_ID_SEPARATOR, ChildLinked, ChildStart, Operation
 from ..core.service import ServiceIdentity
 from ..definition.remote import RemoteDefinition
 from ..definition.saga import CallKey, SagaDefinition
+from ..django_connections import ensure_outside_atomic
 from ..handles import Handle
 from ..journal import codec, envelopes, starts
 from ..journal.retention import read_start_record
@@ -82,6 +83,7 @@ class SagaStarter:
                 service.
             LogUnavailable: The saga may have started. Start it again with the same id.
         """
+        await ensure_outside_atomic(f"saga {saga.name}")
         at_ms = starts.to_start_ms(at, self.runtime.engine().clock.now_ms())
         variables = self._registry.context_variables.record(saga.name)
         ahead_ms = _choose_ahead_ms(self._coordinator, ahead)
@@ -105,6 +107,7 @@ class SagaStarter:
         ahead: timedelta | None,
     ) -> Handle[Any]:
         """Enqueue a saga by name; see `Sagas.enqueue`."""
+        await ensure_outside_atomic(f"saga {name}")
         is_own = service is None or self._services.has_name(service)
         service = self._services.name if service is None else service
         at_ms = starts.to_start_ms(at, self.runtime.engine().clock.now_ms())

@@ -28,6 +28,8 @@ BREAKS = (
     "had own_tasks=False",
     "had unenlisted_work='warn'",
     " cron-step is gone",
+    " context is gone",
+    " enqueued-in-atomic is gone",
     " key-of-other-service is gone",
     " late-commit is gone",
     " not-enlisted is gone",

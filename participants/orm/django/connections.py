@@ -32,6 +32,7 @@ from django.utils.connection import ConnectionProxy
 from syncpoint.adapter import Outcome, TransactionAborted, TransactionError, one_line
 from syncpoint.coordinator.errors import usage_error
 from syncpoint.coordinator.runtime import process_hooks
+from syncpoint.coordinator.runtime.django_connections import call_on_commit
 from syncpoint.coordinator.runtime.outages import mark_database_outage, note_use
 from syncpoint.coordinator.transaction import context
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
@@ -705,7 +706,7 @@ class _Block:
             connection.run_on_commit += [(savepoints, *entry[1:]) for entry in callbacks]
         else:
             for _, callback, _ in callbacks:
-                after_end(partial(lambda call, _: call(), callback))
+                after_end(partial(lambda call, _: call_on_commit(call), callback))
         outer = _swap(connection, _create_state([])) if self._is_taken else None
         exited = len(self._outer["atomic_blocks"]) + 1 - len(inner["atomic_blocks"])
         resume = partial(self._resume, outer, len(ending) - 1, exited, is_committed)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import secrets
 import subprocess
 import sys
@@ -91,7 +92,16 @@ def test_django_runner_passes_a_sample_and_drops_its_databases(run_module, drive
     ],
 )
 def test_django_runner_passes_all_cases(run_module, driver, settings):
-    assert "Ran 70 tests" in run_module(RUNNER, driver, **settings)
+    assert "Ran 68 tests" in run_module(RUNNER, driver, **settings)
+
+
+@pytest.mark.parametrize("runner", ["django", long("pytest")])
+def test_saga_cannot_outlive_a_plain_atomic_block(run_module, runner):
+    if runner == "django":
+        arguments = ["django", "test", f"{PROJECT}.saga_cases", "--no-input"]
+    else:
+        arguments = [*PYTEST[:-1], f"{PROJECT.replace('.', '/')}/saga_cases.py"]
+    assert re.search(r"Ran \d\d tests|\d\d passed", run_module(arguments, "psycopg"))
 
 
 @pytest.mark.parametrize("selection", ["db_fixture", long("", id="all")])

@@ -162,28 +162,6 @@ class Common:
             run(place)
         assert names() == LAMP
 
-    def test_enqueue_warns_only_in_a_plain_block(self):
-        other = Coordinator("memory:", cluster="jobs")
-        sagas = Sagas(other)
-        name = type(self).__name__  # each name is reported once
-
-        def job() -> None:
-            pass
-
-        saga = sagas.saga(name=name)(job)
-        calls = [saga.enqueue, partial(sagas.blocking.enqueue, f"{name}_by_name", service="other")]
-        with other.blocking:
-            for enqueue in calls:
-                with self.assertNoLogs("syncpoint.sagas", "WARNING"):
-                    enqueue()
-                    with transaction.atomic(), other.blocking.transaction():
-                        enqueue()
-                    run(coordinator.transactional(propagation="not_supported")(enqueue))
-                with self.assertLogs("syncpoint.sagas", "WARNING") as logs, transaction.atomic():
-                    enqueue()
-                    enqueue()
-                assert [record.what for record in logs.records] == ["enqueued-in-atomic"]
-
     def test_first_atomic_is_savepoint(self):
         def undo():
             with suppress(KeyError), transaction.atomic():

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import decimal
 import logging
+from contextlib import suppress
 from contextvars import Context, ContextVar
 
+import msgspec
 import pytest
 from asgiref.local import Local
 from opentelemetry import baggage
@@ -16,8 +18,10 @@ from pydantic import SecretStr
 from syncpoint import Coordinator, SagaCompensated, Sagas, Unknown
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.participants.orm.sqlalchemy import savepoints
+from syncpoint.saga.core.model import StepPolicy, StepStarted
 from syncpoint.saga.journal.retention import build_tombstone
 from syncpoint.saga.journal.store import find_run
+from syncpoint.saga.replay.context_variables import ContextVariables, SagaContext
 from syncpoint.testing import QUICK, Memory, check_replay
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
@@ -83,7 +87,7 @@ class Billing:
             tenant.set(name)
             return [*before, threaded()]
 
-        @sagas.saga
+        @sagas.saga(errors=(ValueError,))
         async def failing(name: str = "") -> None:
             token = tenant.set(name or tenant.get())
             await charge()
@@ -192,25 +196,87 @@ async def test_worker_without_declaration_leaves_saga_alone(log, caplog, caller,
     assert (old.seen, last.seen) == ([], [("refund", "acme")])
 
 
-async def test_undeclared_variable_of_caller_is_reported_once(caplog):
+FIXES = r"'tenant'.*sagas\.context_variable\(.*sagas\.ignore_context_variable\('tenant'\)"
+
+
+async def start_in_transaction(service):
+    async with service.coordinator.transaction():
+        await service.child.start()
+
+
+@pytest.mark.parametrize(
+    "start",
+    [
+        lambda service: service.child(),
+        lambda service: service.child.start(),
+        lambda service: service.child.enqueue(),
+        lambda service: service.sagas.enqueue("refund", service="payments"),
+        start_in_transaction,
+    ],
+    ids=["call", "start", "enqueue", "by name", "in a transaction"],
+)
+async def test_undeclared_variable_of_caller_rejects_the_start(start):
     service = Billing(declare=False)
     tenant.set("acme")
     async with service.coordinator:
-        assert await service.child() == await service.child() == ["public", "public"]
+        with pytest.raises(ConfigurationError, match=FIXES) as raised:
+            await start(service)
+        assert await service.sagas.list() == []
+    assert "acme" not in str(raised.value)
+
+
+async def test_undeclared_variable_of_function_parks_until_it_is_declared(log):
+    first, second = Billing(log, declare=False), Billing(log)
+    async with first.coordinator:
+        with pytest.raises(TransactionError, match=f"parked.*{FIXES}"):
+            await first.parallel.with_id("order")(["public", "acme"])
+    async with second.coordinator:
+        assert await second.sagas.handle("order").result() == ["public", "acme"]
+
+
+def test_undeclared_variable_of_function_parks_although_the_function_catches_errors():
+    service = Billing(declare=False)
+
+    @service.sagas.saga
+    def careful() -> None:
+        tenant.set("acme")
+        with suppress(Exception):
+            service.ordinary("globex")
+
+    with service.coordinator.blocking, pytest.raises(TransactionError, match=f"parked.*{FIXES}"):
+        careful()
+
+
+def define_waiting(service):
+    @service.sagas.step(harmless=True)
+    async def note() -> None:
+        service.seen.append("note")
+
+    @service.sagas.saga
+    async def waiting() -> str:
+        tenant.set("acme")
+        await note()
+        return await service.sagas.event("go", str)
+
+    return waiting
+
+
+async def test_undeclared_variable_of_function_does_not_change_a_replay(log):
+    first, second = Billing(log, declare=False), Billing(log, declare=False)
+    first.sagas.ignore_context_variable(tenant)
+    define_waiting(second)
+    await start_and_stop(first, define_waiting(first), 1)
+    async with second.coordinator:
+        await second.sagas.send("order", "go", "done")
+        assert await second.sagas.handle("order").result() == "done"
+
+
+def test_step_that_an_earlier_release_began_with_an_undeclared_variable_warns(caplog):
+    recorded = msgspec.msgpack.encode([{}, ["tenant"]])
+    started = StepStarted("charge:0", "charge", b"", StepPolicy(), context=recorded)
+    SagaContext(ContextVariables(), "bill", {}).enter_step(started)
     (warning,) = logged_warnings(caplog)
-    assert "undeclared context variable 'tenant'" in warning
-    assert "acme" not in warning
-
-
-async def test_undeclared_variable_of_function_reaches_steps_and_its_loss_is_reported(log, caplog):
-    first, second = Billing(log, declare=False, block_refund=True), Billing(log, declare=False)
-    await start_and_stop(first, first.failing, 2, "acme")
-    assert first.seen[:2] == [("charge", "acme"), ("refund", "acme")]
-    assert "sets the undeclared context variable 'tenant'" in caplog.text
-    assert "runs here without it" not in caplog.text
-    with pytest.raises(SagaCompensated):
-        await finish(second)
-    assert "runs here without it" in caplog.text
+    assert "'tenant'" in warning and "runs here without it" in warning
 
 
 async def test_saga_started_before_declaration_continues_with_warning(log, caplog):
