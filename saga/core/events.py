@@ -212,7 +212,7 @@ class CallCompleted(msgspec.Struct, frozen=True, gc=False):
         is_final: The failure would recur at every retry, such as a result that cannot be recorded.
         backoff_ms: After a failure, the delay before the next attempt.
         result_schema: After a step's failure, the JSON schema of its result.
-        parks: The step's failure is a configuration error, which parks the saga.
+        parks: The failure is a configuration error, which parks the saga or the compensation.
         not_before_ms: After a failure, the earliest time for the next attempt.
         is_outage: The failure leaves the step even its attempts for network errors.
         participants: If it may have failed to connect, those that it is known to need.

@@ -587,12 +587,16 @@ class ChildBlocked(msgspec.Struct, frozen=True, array_like=True, tag="child bloc
 class ChildEnded(msgspec.Struct, frozen=True, array_like=True, tag="child ended", gc=False):
     """A child that was being stopped has ended or can never start.
 
-    `skipped` lists the compensations that operators skipped in it.
+    Attributes:
+        skipped: The compensations that operators skipped in it.
+        effect: Describes an effect that it has left by completing, if any; see `child_effects`.
+            Releases up to 0.9.0 ignore it.
     """
 
     step: StepId
     saga: str
     skipped: tuple[CompensationSkipped, ...] = ()
+    effect: str = ""
 
 
 ChildRecord = ChildLinked | ChildBlocked | ChildEnded

@@ -53,6 +53,7 @@ from syncpoint.coordinator.model import MemberId
 from syncpoint.coordinator.values.stored import to_text
 
 from ..serialization.tracebacks import CapturedTraceback
+from .child_effects import list_kept_effects
 from .events import (
     AbandonCommand,
     ActivationCompleted,
@@ -699,6 +700,10 @@ class SagaStateMachine:
             self._park(
                 f"{step.started.name} would be retried indefinitely: {event.outcome.message}"
             )
+        elif event.parks and event.operation is OperationKind.COMPENSATION:
+            assert isinstance(event.outcome, StepFailure)
+            if not (step.undone or step.is_parked):
+                self._record(SagaParked(event.outcome.message, step.id))
         elif event.parks and is_forward and will_retry(self.journal_state, step):
             assert isinstance(event.outcome, StepFailure)
             self._park(f"{step.started.name} raised {event.outcome.error}: {event.outcome.message}")
@@ -1371,6 +1376,7 @@ class SagaStateMachine:
                 return SagaFinished(SagaState.COMPLETED, self._outcome.value)
         elif self.phase is SagaPhase.BACKWARD and self.journal_state.is_undone:
             skipped = (*self.journal_state.skipped, *self.journal_state.children.skipped)
+            skipped += list_kept_effects(self.journal_state)
             state = SagaState.FAILED_TO_COMPENSATE if skipped else SagaState.COMPENSATED
             return SagaFinished(state, cause=self.journal_state.cause, skipped=skipped)
         return None

@@ -245,8 +245,8 @@ class SagaJournalState:
                 self._skip(event)
             case SagaParked(reason, None):
                 self.parked = reason
-            case SagaParked(_, str() as step_id):
-                self._park_step(self.touch_step(step_id))
+            case SagaParked(reason, str() as step_id):
+                self._park_step(self.touch_step(step_id), reason)
             case SagaResumed():
                 self._resume(is_retry=event.is_retry)
             case SagaFinished():
@@ -398,6 +398,8 @@ class SagaJournalState:
     def _apply_child(self, record: ChildRecord, *, durable: bool) -> None:
         step = self.touch_step(record.step)
         self.children.apply(record, is_written=durable)
+        if record.step in self.children.effects:
+            step.in_doubt = True  # even if it raises a declared error
         if self.cause is not None and isinstance(record, ChildEnded):
             self._mark_undone_if_no_compensation(step)
             if not self.children.attached:
@@ -426,8 +428,9 @@ class SagaJournalState:
             if step.mode is StepMode.PLAIN and step.result is None:  # any other is fenced first
                 step.result = event.result
 
-    def _park_step(self, step: StepState) -> None:
+    def _park_step(self, step: StepState, reason: str) -> None:
         """Park a step, unless an operator's entry has overtaken the cause."""
+        step.current.park_reason = reason
         if step.compensation is not None:
             step.is_parked = step.compensation.mark is None
         elif step.started.kind.parks_after and step.forward.mark is None:
@@ -458,9 +461,10 @@ class ChildSagaState:
         attached: By step and saga id, the children that must end before a compensation begins.
         blocked: For each attached child that needs an operator, the reason.
         skipped: The compensations that operators skipped in children.
+        effects: By step, the description of an effect that a completed child has left.
     """
 
-    __slots__ = ("attached", "blocked", "links", "skipped", "written")
+    __slots__ = ("attached", "blocked", "effects", "links", "skipped", "written")
 
     def __init__(self) -> None:
         self.links: dict[ChildKey, ChildLinked] = {}
@@ -468,6 +472,7 @@ class ChildSagaState:
         self.attached: dict[StepId, dict[str, ChildLinked]] = {}
         self.blocked: dict[ChildKey, str] = {}
         self.skipped: list[CompensationSkipped] = []
+        self.effects: dict[StepId, str] = {}
 
     def apply(self, record: ChildRecord, *, is_written: bool) -> None:
         """Fold one record. Reports about a child that is no longer attached are ignored."""
@@ -486,6 +491,8 @@ class ChildSagaState:
             case ChildEnded() if self.is_attached(key):
                 self.blocked.pop(key, None)
                 self.skipped += record.skipped
+                if record.effect:
+                    self.effects.setdefault(record.step, record.effect)
                 del self.attached[record.step][record.saga]
                 if not self.attached[record.step]:
                     del self.attached[record.step]
@@ -562,6 +569,7 @@ class StepOperation:
         mark: The outcome that an operator has stated. The operation is not called while it is set.
         marked_result: The mark's result in its stored form, once it has been validated.
         mark_error: Why the mark's result was rejected.
+        park_reason: Why the operation was last parked.
     """
 
     __slots__ = (
@@ -580,6 +588,7 @@ class StepOperation:
         "marked_result",
         "not_before_ms",
         "outages",
+        "park_reason",
         "wait",
     )
 
@@ -591,6 +600,7 @@ class StepOperation:
         self.is_urgent = False
         self.not_before_ms = 0
         self.first_attempt = attempt
+        self.park_reason = ""
         self.set_mark(None)
         self.start_attempt(attempt, durable=durable)
 

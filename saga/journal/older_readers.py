@@ -15,7 +15,14 @@ from msgspec.structs import astuple, replace
 
 from syncpoint.coordinator.values.stored import EXACT
 
-from ..core.model import CHILD_STEP_PREFIX, AttemptFailed, ChildLinked, JournalEvent, StepStarted
+from ..core.model import (
+    CHILD_STEP_PREFIX,
+    AttemptFailed,
+    ChildEnded,
+    ChildLinked,
+    JournalEvent,
+    StepStarted,
+)
 
 _MOVED_ARGUMENTS = b'"needs Syncpoint 0.5.0"'
 _MOVED_CHILD_ARGUMENTS = b'{"needs_syncpoint_0_5_0":true}'
@@ -28,6 +35,8 @@ def to_stored_event(event: JournalEvent) -> JournalEvent | tuple[object, ...]:
     """Omit the unused fields that older releases lack, and move a keyed step's arguments."""
     if isinstance(event, ChildLinked):
         return omit_defaults_after(event, "detached")  # as 0.6.0 stores it
+    if isinstance(event, ChildEnded):
+        return omit_defaults_after(event, "skipped")  # as 0.9.0 stores it
     if isinstance(event, AttemptFailed):
         return omit_defaults_after(event, "not_before_ms")  # as 0.5.0 stores it
     if not isinstance(event, StepStarted):

@@ -164,7 +164,7 @@ class RunHandle:
             is_durable = driver is None or driver.machine.is_written
             if is_durable and state.state is SagaState.FAILED_TO_COMPENSATE:
                 remaining = [
-                    f"{step.started.name} is parked"
+                    f"{step.started.name} is parked: {step.current.park_reason}"
                     for step in state.steps_to_undo()
                     if step.is_parked
                 ]

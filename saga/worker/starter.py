@@ -166,15 +166,22 @@ class SagaStarter:
         used = step.remote_calls.setdefault(remote.full_name, set())
         driver = _find_driver(self._coordinator, step.run)
         history = None if driver is None else driver.children.get_remote_calls(remote, base)
-        if key is not None and driver is not None and history is not None:
+        if key is not None and history is not None:
             prefix = await history.choose_prefix(key, digest, used)
-            saga_id = await choose_remote_id(journal, remote, prefix)
-            await history.note_call_with_key(driver.children.parent, key, saga_id)
+        else:
+            number = step.number_child(f"{remote.full_name}:{digest}")
+            prefix = f"{base}{digest}:{number}"
+        saga_id = await choose_remote_id(journal, remote, prefix)
+        if history is None:
             return saga_id
-        number = step.number_child(f"{remote.full_name}:{digest}")
-        saga_id = await choose_remote_id(journal, remote, f"{base}{digest}:{number}")
-        if driver is not None and history is not None:
-            await history.note_call_without_key(driver.children.parent, saga_id, used)
+        try:
+            if key is None:
+                await history.add_call_without_key(saga_id, used, step.timeout.seconds)
+            else:
+                await history.add_call_with_key(key, saga_id)
+        except ConfigurationError as error:
+            step.parking_error = error
+            raise
         return saga_id
 
     async def _submit(

@@ -18,7 +18,6 @@ down must not be loaded over and over.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -52,11 +51,10 @@ from ...definition.saga import SagaDefinition
 from ...definition.step import CompensationFunction, StepDefinition
 from ...journal.retention import get_purged_outcome
 from ...journal.store import is_called_child, is_remote_child, read_entries, wake_parent
-from ...log_records import log_saga
 from ...serialization.exceptions import DeclaredErrorCodec
 from ...serialization.values import ArgumentsCodec, RecordedValueCodec
 from ..handle import RemoteHandle, RunHandle
-from ..steps.step_context import NULL_RESULT, current_run, current_step, step_key
+from ..steps.step_context import NULL_RESULT, current_step, step_key
 from .end_wakeups import EndWakeups
 from .entry_polls import EntryPolls
 
@@ -120,7 +118,7 @@ class ChildCall(StepDefinition):
     def bind_compensation(self, result: bytes | None, arguments: bytes) -> Callable[[], Any]:
         """Return a function that calls the compensation if the child, now ended, has completed."""
         if self.compensator is None:
-            return partial(self._warn_if_completed, result)
+            return self._require_no_effect
         bind = super().bind_compensation
         if result is not None:
             return bind(result, arguments)
@@ -182,16 +180,18 @@ class ChildCall(StepDefinition):
             "it: use `syncpoint sagas succeed` on the parent, and raise saga_retention"
         )
 
-    async def _warn_if_completed(self, result: bytes | None) -> None:
-        run = current_run()
-        child = step_key()
-        if result is not None or await self._find_completion(child):
-            message = (
-                "its child saga {child} stays completed: to undo it, use @{function}.compensation"
+    async def _require_no_effect(self) -> None:
+        """Park the compensation if the child, now ended, has left an effect."""
+        step = current_step()
+        assert step is not None
+        state = self._runtime.engine().drivers[step.run].machine.journal_state
+        if effect := state.children.effects.get(step.step):
+            step.parking_error = ConfigurationError(
+                f"{self._saga.display_name} has no compensation, but {effect}. Deploy a function "
+                f"with @{self._saga.function.__name__}.compensation, which may be empty, and "
+                "resume this saga"
             )
-            saga = self._runtime.engine().drivers[run].saga_id
-            fields = {"child": child, "function": self._saga.name}
-            log_saga(logging.WARNING, "child-kept", saga, run, message, **fields)
+            raise step.parking_error
 
 
 class RemoteCall(ChildCall):

@@ -20,8 +20,10 @@ from syncpoint.coordinator.model import RunId, SagaStart, TransactionId
 from syncpoint.coordinator.runtime.retry import Backoff
 
 from ...core import interventions
+from ...core.child_effects import declares_no_effect, find_effect
 from ...core.events import ChildReported
 from ...core.model import (
+    CHILD_STEP_PREFIX,
     ChildBlocked,
     ChildEnded,
     ChildLinked,
@@ -149,14 +151,15 @@ class ChildSupervisor:
     async def _wait_until_stopped(self, link: ChildLinked) -> None:
         engine = self._engine
         state = self._driver.machine.journal_state
-        succeeded = state.steps[link.step].result is not None
+        step = state.steps[link.step]
         stopper = ChildStopper(
             engine.journal,
             engine.clock,
             engine.transactions.ids.generate,
             self.parent,
             link,
-            step_succeeded=succeeded,
+            step_succeeded=step.result is not None,
+            is_declared_harmless=declares_no_effect(step),
         )
 
         async def advance() -> None:
@@ -169,7 +172,7 @@ class ChildSupervisor:
         while True:
             await self._retry("the log", advance)
             if stopper.is_finished:
-                ended = ChildEnded(link.step, link.saga, tuple(stopper.skipped))
+                ended = ChildEnded(link.step, link.saga, tuple(stopper.skipped), stopper.effect)
                 self._driver.post(ChildReported(ended))
                 return
             if stopper.blocked != state.children.blocked.get((link.step, link.saga), ""):
@@ -183,11 +186,17 @@ class ChildSupervisor:
 
 
 class _Descendant(msgspec.Struct):
-    """A saga to wait for. `cancel` is False below a saga that completed past its pivot."""
+    """A saga to wait for.
+
+    Attributes:
+        is_declared_harmless: A step above it declares that it has no effect; see `find_effect`.
+        cancel: False below a saga that completed past its pivot.
+    """
 
     parent: SagaStart
     link: ChildLinked
     step_succeeded: bool
+    is_declared_harmless: bool
     cancel: bool = True
     run: SagaRun | None = None
     state: SagaJournalState = msgspec.field(default_factory=SagaJournalState)
@@ -207,6 +216,7 @@ class ChildStopper:
 
     Attributes:
         skipped: The compensations that operators skipped in the sagas that have ended.
+        effect: Describes an effect that one of those sagas has left by completing, if any.
     """
 
     def __init__(
@@ -218,14 +228,16 @@ class ChildStopper:
         link: ChildLinked,
         *,
         step_succeeded: bool,
+        is_declared_harmless: bool = False,
     ) -> None:
+        self.effect = ""
         self.skipped: list[CompensationSkipped] = []
         self._journal = journal
         self._clock = clock
         self._new_id = new_id
         self._by = f"parent saga {parent.saga}"
         self._reason = f"its step {link.step} is being undone"
-        self._unfinished = [_Descendant(parent, link, step_succeeded)]
+        self._unfinished = [_Descendant(parent, link, step_succeeded, is_declared_harmless)]
 
     @property
     def is_finished(self) -> bool:
@@ -264,11 +276,13 @@ class ChildStopper:
     async def _advance(self, saga: _Descendant) -> bool:
         run = await find_run(self._journal, saga.link.saga) or await self._prevent_start(saga)
         if run is None or not is_child(run, saga.parent.run, saga.link):
+            self._note_outcome_without_steps(saga, "")
             return True
         if run.is_forgotten:
             if read_start_record(run.start).state not in _STATES_WITHOUT_SKIPS:
                 step = StepId(f"a step of child saga {run.start.saga}")
                 self.skipped.append(CompensationSkipped(step, "an operator", "details were purged"))
+            self._note_outcome_without_steps(saga, read_start_record(run.start).state)
             return True
         saga.run = run
         state = saga.state
@@ -305,13 +319,31 @@ class ChildStopper:
         for skipped in done.skipped:
             step = StepId(f"{skipped.step} of child saga {run.start.saga}")
             self.skipped.append(msgspec.structs.replace(skipped, step=step))
-        if done.state is SagaState.COMPLETED:
-            state = saga.state
-            cancel = saga.cancel and state.pivot is None
-            for links in state.children.attached.values():
-                self._unfinished += [
-                    _Descendant(run.start, link, True, cancel) for link in links.values()
-                ]
+        if done.state is not SagaState.COMPLETED:
+            self._note_outcome_without_steps(saga, done.state)
+            return
+        state = saga.state
+        if name := find_effect(state, is_declared_harmless=saga.is_declared_harmless):
+            self._note_effect(saga, f"has completed, and its step {name} is not undone")
+        cancel = saga.cancel and state.pivot is None
+        for step, links in state.children.attached.items():
+            is_harmless = saga.is_declared_harmless or declares_no_effect(state.steps[step])
+            self._unfinished += [
+                _Descendant(run.start, link, True, is_harmless, cancel) for link in links.values()
+            ]
+
+    def _note_outcome_without_steps(self, saga: _Descendant, state: str) -> None:
+        """Assume an effect if a saga counts as completed, but no journal shows its steps."""
+        if saga.is_declared_harmless:
+            return
+        if state == SagaState.COMPLETED:
+            self._note_effect(saga, "has completed, and the record of its steps was purged")
+        elif saga.step_succeeded and saga.link.step.startswith(CHILD_STEP_PREFIX):
+            # Its id has expired, or an operator has stated the result of its call.
+            self._note_effect(saga, "counts as completed, and the log does not show its effects")
+
+    def _note_effect(self, saga: _Descendant, text: str) -> None:
+        self.effect = self.effect or f"child saga {saga.link.saga} {text}"
 
     async def _prevent_start(self, saga: _Descendant) -> SagaRun | None:
         """Record a linked child that never started as compensated; return the run under its id.

@@ -7,25 +7,28 @@ last part. The rest is the call's *prefix*.
 An idempotency key does not change that form, so that code without the key still finds the saga. The
 key's digest is stored in the parent's link instead, and a later call with that key reuses the
 link's prefix. For a link without one, the key is computed from the child's recorded arguments.
+
+A call that may duplicate an earlier one is rejected before it starts, which parks the parent.
 """
 
 from __future__ import annotations
 
-import logging
+import asyncio
 from collections import defaultdict
 from collections.abc import Container, Iterable
 from itertools import count
 
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.log.journal import Journal
-from syncpoint.coordinator.model import SagaStart
 
-from ...core.model import ChildLinked
+from ...core.model import ChildLinked, SagaFinished, SagaState
 from ...definition.remote import RemoteDefinition
 from ...definition.saga import CallKey
 from ...journal.retention import read_start_record
-from ...journal.store import find_run
-from ...log_records import log_saga
+from ...journal.store import find_run, read_entries
+
+REORDER_SECONDS = 5.0
+"""How long a new call waits for its attempt's concurrent tasks to repeat the earlier calls."""
 
 
 class RemoteCallHistory:
@@ -50,12 +53,17 @@ class RemoteCallHistory:
         self._by_key: defaultdict[str, list[str]] = defaultdict(list)
         self._without_key: dict[str, str] = {}
         """The latest saga id of each prefix that has no recorded key."""
-        self._latest_by_key: dict[str, str] = {}
-        """The saga id of each key's latest call in this process."""
-        self._repeated_keys: set[str] = set()
+        self._latest: dict[str, str] = {}
+        """The latest saga id of each prefix that has been called."""
+        self._compensated: set[str] = set()
+        """The saga ids that are known to be compensated."""
+        self._checking = asyncio.Lock()
+        """Held by the one new call that reads the log, or waits for `_repeated`."""
+        self._repeated = asyncio.Event()
         own = {link.saga.rpartition(":")[0]: link for link in links if link.saga.startswith(base)}
         for prefix, link in own.items():
             self._prefixes.add(prefix)
+            self._latest[prefix] = link.saga
             if link.key:
                 self._by_key[link.key].append(prefix)
             else:
@@ -115,52 +123,85 @@ class RemoteCallHistory:
         )
         return True if is_match is None and has_digest else is_match
 
-    async def note_call_with_key(self, parent: SagaStart, key: CallKey, saga: str) -> None:
-        """Record a call, and warn if its attempt has used the key for a saga that is unfinished."""
-        earlier = self._latest_by_key.get(key.digest)
-        self._latest_by_key[key.digest] = saga
-        is_first_in_attempt = saga.rpartition(":")[0] == self._by_key[key.digest][0]
-        if earlier is None or is_first_in_attempt or key.digest in self._repeated_keys:
-            return
-        run = await find_run(self._journal, earlier)
-        if run is not None and run.ended_ms is None:
-            self._repeated_keys.add(key.digest)
-            log_saga(
-                logging.WARNING,
-                "remote-key-repeated",
-                parent.saga,
-                parent.run,
-                "an attempt calls {function} again with the idempotency key of saga {child}, which "
-                "has not ended, so both will run. To retry a call, let the step or compensation "
-                "raise: its next attempt finds the first saga",
-                function=self._remote.full_name,
-                child=earlier,
-            )
+    async def add_call_with_key(self, key: CallKey, saga: str) -> None:
+        """Record a call whose id has the prefix that `choose_prefix` returned.
 
-    async def note_call_without_key(self, parent: SagaStart, saga: str, used: set[str]) -> None:
-        """Record a call, and warn if it is new although an earlier attempt's call is unfinished."""
+        Raises:
+            ConfigurationError: The call is new, and its attempt has used the key for a saga that
+                has not ended.
+        """
         prefix = saga.rpartition(":")[0]
-        is_new = prefix not in self._prefixes
+        prefixes = self._by_key[key.digest]
+        if prefix not in self._latest and (position := prefixes.index(prefix)):
+            earlier = self._latest.get(prefixes[position - 1])
+            run = None if earlier is None else await find_run(self._journal, earlier)
+            if run is None or not (run.is_forgotten or run.ended_ms is not None):
+                raise ConfigurationError(
+                    f"{self._remote.full_name} was not called again: this attempt has a call with "
+                    "the same idempotency_key that has not ended, so both would run. Give "
+                    "different calls different keys. To retry a call, let the step or compensation "
+                    "raise: its next attempt finds the first saga"
+                )
+        self._latest[prefix] = saga
+
+    async def add_call_without_key(self, saga: str, used: set[str], timeout: float | None) -> None:
+        """Record a call, and add its prefix to the attempt's `used`.
+
+        Args:
+            saga: The call's saga id.
+            used: The prefixes of the attempt's calls.
+            timeout: The attempt's timeout, which must not expire while the call is checked.
+
+        Raises:
+            ConfigurationError: The call is new, and may be an earlier one with other arguments.
+        """
+        prefix = saga.rpartition(":")[0]
+        if prefix not in self._latest:
+            seconds = REORDER_SECONDS if timeout is None else min(REORDER_SECONDS, timeout / 2)
+            await self._wait_for_repeats(used, asyncio.get_running_loop().time() + seconds)
         used.add(prefix)
         self._prefixes.add(prefix)
-        self._without_key[prefix] = saga
-        if not is_new or len(used) >= len(self._without_key):
-            return
-        for other in [each for each in reversed(self._without_key) if each not in used]:
-            earlier = self._without_key.get(other)
-            run = None if earlier is None else await find_run(self._journal, earlier)
-            if run is not None and run.ended_ms is None and other not in used:
-                log_saga(
-                    logging.WARNING,
-                    "remote-call-changed",
-                    parent.saga,
-                    parent.run,
-                    "an attempt calls {function} with other arguments than saga {child}, which an "
-                    "earlier attempt started and which has not ended, so both will run. If they "
-                    "are one call, declare it with @sagas.remote(..., idempotency_key=...)",
-                    function=self._remote.full_name,
-                    child=earlier,
-                )
-                used.update(self._without_key)  # one warning for each attempt
-                return
-            used.add(other)  # so that the attempt's further calls do not read it again
+        self._latest[prefix] = self._without_key[prefix] = saga
+        self._repeated.set()
+
+    async def _wait_for_repeats(self, used: set[str], deadline: float) -> None:
+        """Return once the attempt has repeated every earlier call that was not compensated."""
+        async with self._checking:
+            while (prefix := self._find_unrepeated(used)) is not None:
+                earlier = self._latest[prefix]
+                if await self._is_compensated(earlier):
+                    self._compensated.add(earlier)
+                    continue
+                try:
+                    async with asyncio.timeout_at(deadline):
+                        while prefix not in used:
+                            self._repeated.clear()
+                            await self._repeated.wait()
+                except TimeoutError:
+                    raise ConfigurationError(
+                        f"{self._remote.full_name} was not called: an earlier attempt called it "
+                        f"with other arguments, as saga {earlier}, so one call might run twice. "
+                        "Say which arguments identify a call, with "
+                        "@sagas.remote(..., idempotency_key=...)"
+                    ) from None
+
+    def _find_unrepeated(self, used: set[str]) -> str | None:
+        if len(used) >= len(self._latest):
+            return None
+        for prefix, saga in self._latest.items():
+            if prefix not in used and saga not in self._compensated:
+                return prefix
+        return None
+
+    async def _is_compensated(self, saga: str) -> bool:
+        """Return False also for a saga that the log lacks, since its start may be in flight."""
+        run = await find_run(self._journal, saga)
+        if run is None:
+            return False
+        if run.is_forgotten:
+            return read_start_record(run.start).state == SagaState.COMPENSATED
+        if run.ended_ms is None:
+            return False
+        entries = await read_entries(self._journal, run.start.run, run.entries - 1)
+        done = entries[-1].events[-1] if entries else None
+        return isinstance(done, SagaFinished) and done.state is SagaState.COMPENSATED

@@ -271,6 +271,8 @@ class StepExecutor:
         except BaseException as error:  # sys.exit() would otherwise kill each worker in turn
             if isinstance(error, TimeoutError) and (commit := context.timeout.interrupted_commit):
                 return completed(StepResult(commit.contents.attachment), self.clock.now_ms())
+            if context.parking_error is not None:
+                return self._park(run, call, context.parking_error)
             if call.operation is OperationKind.STEP and step.error_codec.declares(error):
                 return completed(DeclaredError(step.error_codec.encode(error)), self.clock.now_ms())
             self.report_failure(run, call, error)
@@ -325,6 +327,19 @@ class StepExecutor:
                 stall=stall,
                 participants=participants,
             )
+
+    def _park(self, run: RunId, call: CallStep, error: ConfigurationError) -> CallCompleted:
+        """Report a failure that only a deploy or an operator can correct."""
+        self.report_failure(run, call, error)
+        return CallCompleted(
+            call.started.step,
+            call.operation,
+            to_step_failure(error),
+            self.clock.now_ms(),
+            counts=False,
+            traceback=capture_traceback(error, call.started.arguments),
+            parks=True,
+        )
 
     async def _defer(
         self, call: CallStep, error: BaseException, used: frozenset[str]
@@ -692,6 +707,8 @@ class _BoundFunction:
 
     def _encode_result(self, value: Any) -> bytes:
         self._context.check_awaited(value)
+        if self._context.parking_error is not None:
+            raise self._context.parking_error
         self._context.has_returned = True
         result = self._context.result
         if result is None:

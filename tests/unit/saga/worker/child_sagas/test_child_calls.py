@@ -323,24 +323,6 @@ async def test_synchronous_methods_call_and_undo_a_child_with_one_thread(open_sh
     assert shop.calls == ["a", "b", "fetch 7 b", "fetch 7 a"]
 
 
-async def test_completed_child_without_a_compensation_is_reported(open_shop, caplog):
-    shop = await open_shop()
-
-    @shop.sagas.saga
-    async def child() -> None:
-        await shop.note("work")
-
-    @shop.sagas.saga(errors=(ValueError,))
-    async def parent() -> None:
-        await child()
-        raise ValueError
-
-    with pytest.raises(SagaCompensated):
-        await parent()
-    assert shop.calls == ["work"]
-    assert "stays completed: to undo it, use @child.compensation" in caplog.text
-
-
 async def test_child_with_an_id_parks_the_saga_function_that_calls_it(open_shop):
     shop = await open_shop()
 

@@ -1,4 +1,4 @@
-"""A compensation calls a remote saga with changing arguments, while that service is down."""
+"""A step or compensation is repeated, and calls a remote saga with changing arguments."""
 
 from __future__ import annotations
 
@@ -11,8 +11,10 @@ import pytest
 from pydantic import BaseModel, Field, SecretStr
 
 from syncpoint import ConfigurationError, Coordinator, Sagas, SagaState, TransactionError
+from syncpoint.saga.core import interventions
 from syncpoint.saga.core.model import ChildLinked, ChildStart, JournalEntry
 from syncpoint.saga.journal import codec
+from syncpoint.saga.journal.store import intervene
 from syncpoint.testing import QUICK, mock_step
 from tests.support.marks import long
 from tests.support.virtual_time import virtual_clock
@@ -55,6 +57,7 @@ class Shop:
         self.refunds = []
         self.attempts = 0
         self.failures = 0
+        self.calls_in_step = False
         self.payload_codec = None
         self.order_type = str
         self._stack = stack
@@ -73,7 +76,7 @@ class Shop:
     async def deploy_payments(self):
         coordinator, sagas = self._create_sagas("payments")
 
-        @sagas.step(harmless=True)
+        @sagas.step(harmless=True, exhausted="compensate")
         async def check() -> None:
             if self.failures:
                 self.failures -= 1
@@ -118,8 +121,15 @@ class Shop:
             self.attempts += 1
             await undo(self.refund)
 
+        @sagas.step(pivot=True, errors=(Cancelled,))
+        async def settle() -> None:
+            self.attempts += 1
+            await undo(self.refund)
+
         @sagas.saga(errors=(Cancelled,))
         async def checkout() -> None:
+            if self.calls_in_step:
+                return await settle()
             await deposit()
             raise Cancelled
 
@@ -130,6 +140,19 @@ class Shop:
     async def wait_for_attempts(self, number=2):
         goal = self.attempts + number
         await until(lambda: self.attempts > goal, timeout=600)
+
+    async def wait_until_parked(self):
+        """Return the reason for which the order is parked."""
+
+        async def is_parked():
+            return (await self.sagas.handle("order").doing() or [""])[0].startswith("needs an")
+
+        await until(is_parked, timeout=600)
+        return (await self.sagas.handle("order").doing())[0]
+
+    async def resume(self):
+        journal = self.sagas._runtime.engine().journal
+        await intervene(journal, "order", lambda state: interventions.resume(state, "ada", "fixed"))
 
     async def finish(self):
         """Start payments, and return the refunds once every saga has ended."""
@@ -149,26 +172,93 @@ async def shop():
         yield Shop(stack)
 
 
-def list_warnings(caplog):
-    return [each for each in caplog.records if getattr(each, "what", "").startswith("remote-")]
+in_step_and_compensation = pytest.mark.parametrize("calls_in_step", [True, False])
 
 
-async def test_key_finds_the_first_call_across_attempts_and_a_restart(shop, caplog):
+async def test_key_finds_the_first_call_across_attempts_and_a_restart(shop):
     for _ in range(2):
         await shop.deploy_orders(lambda refund: refund("a", shop.create_note()), by_order)
         await shop.wait_for_attempts()
     assert await shop.finish() == ["a"]
-    assert not list_warnings(caplog)
 
 
-async def test_other_arguments_without_a_key_are_another_call_with_a_warning(shop, caplog):
+@in_step_and_compensation
+@pytest.mark.parametrize("first_call", ["running", "completed", "before a restart"])
+async def test_changed_call_parks_until_a_key_is_deployed(shop, calls_in_step, first_call):
+    async def undo(refund):
+        await refund("a", shop.create_note())
+        if shop.attempts == 1:
+            raise ConnectionError
+
+    shop.calls_in_step = calls_in_step
+    if first_call == "completed":
+        await shop.deploy_payments()
+    await shop.deploy_orders(undo)
+    if first_call == "before a restart":
+        await until(lambda: shop.sagas.list(service="payments"))
+        await shop.deploy_orders(undo)
+    assert "idempotency_key=" in await shop.wait_until_parked()
+    assert shop.attempts == 2
+    assert len(await shop.sagas.list(service="payments")) == 1
+
+    await shop.deploy_orders(undo, by_order)
+    await shop.resume()
+    assert await shop.finish() == ["a"]
+
+
+@in_step_and_compensation
+@pytest.mark.parametrize("replacement", [None, Cancelled, ConnectionError])
+async def test_changed_call_parks_even_if_its_error_is_caught(shop, calls_in_step, replacement):
+    async def undo(refund):
+        with suppress(ConfigurationError):
+            await refund.enqueue("a", shop.create_note())
+            raise ConnectionError
+        if replacement is not None:
+            raise replacement
+
+    shop.calls_in_step = calls_in_step
+    await shop.deploy_orders(undo)
+    assert "idempotency_key=" in await shop.wait_until_parked()
+
+
+@pytest.mark.parametrize("key", [None, by_order])
+async def test_new_concurrent_call_may_precede_the_repeated_ones(shop, key):
+    async def undo(refund):
+        async def enqueue(position, order):
+            await asyncio.sleep(position / 10)  # timing: sets the order, on the virtual clock
+            await refund.enqueue(order)
+
+        orders = "ab" if shop.attempts == 1 else "dbca"
+        await asyncio.gather(*(enqueue(*each) for each in enumerate(orders)))
+        if shop.attempts == 1:
+            raise ConnectionError
+
+    await shop.deploy_orders(undo, key)
+    assert await shop.finish() == ["a", "b", "c", "d"]
+    assert shop.attempts == 2
+
+
+async def test_loop_over_the_remaining_items_works_with_a_key(shop):
+    remaining = ["a", "b", "c"]
+
+    async def undo(refund):
+        await refund.enqueue(remaining.pop())
+        if remaining:
+            raise ConnectionError
+
+    await shop.deploy_orders(undo, by_order)
+    assert await shop.finish() == ["a", "b", "c"]
+
+
+async def test_changed_call_may_follow_compensated_ones(shop):
+    shop.failures = 2
+    await shop.deploy_payments()
     await shop.deploy_orders(lambda refund: refund("a", shop.create_note()))
-    await shop.wait_for_attempts()
-    assert len(await shop.finish()) > 1
-    assert "idempotency_key=" in list_warnings(caplog)[0].message
+    assert await shop.finish() == ["a"]
+    assert shop.attempts == 3
 
 
-async def test_further_calls_of_an_attempt_cause_no_warning(shop, caplog):
+async def test_attempt_may_repeat_its_calls_and_make_further_ones(shop):
     async def undo(refund):
         for order in "abc"[: shop.attempts]:
             await refund.enqueue(order)
@@ -178,7 +268,6 @@ async def test_further_calls_of_an_attempt_cause_no_warning(shop, caplog):
     await shop.deploy_orders(undo)
     await until(lambda: shop.attempts == 3)
     assert await shop.finish() == ["a", "b", "c"]
-    assert not list_warnings(caplog)
 
 
 @pytest.mark.parametrize("key", [by_order, lambda order, **_: order])
@@ -273,32 +362,29 @@ async def test_code_without_the_key_finds_a_call_with_equal_arguments(shop):
     assert await shop.finish() == ["a"]
 
 
-async def test_calls_with_one_key_are_counted_within_an_attempt(shop):
-    def undo(refund):
-        return asyncio.gather(*(refund("a", shop.create_note()) for _ in range(2)))
+async def call_concurrently(refund):
+    await asyncio.gather(refund("a"), refund("a"))
 
+
+async def retry_in_a_loop(refund):
+    for _ in range(4):
+        with suppress(TimeoutError):
+            await asyncio.wait_for(refund("a"), 0.2)
+
+
+@in_step_and_compensation
+@pytest.mark.parametrize("undo", [call_concurrently, retry_in_a_loop])
+async def test_repeated_key_of_an_unfinished_call_parks(shop, calls_in_step, undo):
+    shop.calls_in_step = calls_in_step
     await shop.deploy_orders(undo, by_order)
-    await shop.wait_for_attempts()
-    assert await shop.finish() == ["a", "a"]
+    assert "same idempotency_key" in await shop.wait_until_parked()
+
+    await shop.deploy_orders(lambda refund: refund("a"), by_order)
+    await shop.resume()
+    assert await shop.finish() == ["a"]
 
 
-async def test_retry_loop_in_one_attempt_is_warned_of_once(shop, caplog):
-    async def undo(refund):
-        for _ in range(4):
-            with suppress(TimeoutError):
-                await asyncio.wait_for(refund("a"), 0.2)
-        loop_has_ended.set()
-
-    loop_has_ended = asyncio.Event()
-    await shop.deploy_orders(undo, by_order)
-    await loop_has_ended.wait()
-    assert await shop.finish() == ["a"] * 4
-    (warning,) = list_warnings(caplog)
-    assert warning.what == "remote-key-repeated"
-    assert "let the step or compensation raise" in warning.message
-
-
-async def test_other_key_or_key_of_finished_call_causes_no_warning(shop, caplog):
+async def test_other_key_or_key_of_finished_call_starts_another_saga(shop):
     async def undo(refund):
         await refund("a")
         await refund.enqueue("a")
@@ -306,7 +392,6 @@ async def test_other_key_or_key_of_finished_call_causes_no_warning(shop, caplog)
 
     await shop.deploy_orders(undo, by_order)
     assert await shop.finish() == ["a", "a", "b"]
-    assert not list_warnings(caplog)
 
 
 @pytest.mark.parametrize("earlier_key", [by_order, None])
