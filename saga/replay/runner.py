@@ -126,6 +126,8 @@ class FunctionRunner(DeterministicLoop):
         self._has_warned = False
         self._is_cancelled = False
         self._newer_code_error: RecordedByNewerCode | None = None
+        self._unrecorded_use = ""
+        """Describes the first use of a part of a declared error that the journal lacks."""
 
     # Used by the engine.
 
@@ -209,6 +211,9 @@ class FunctionRunner(DeterministicLoop):
             self.outcome = self._to_outcome(error)
         except SystemExit:  # escapes the loop, although its task has also stored it
             return self._activate()
+        if self._unrecorded_use:  # even if the function has caught the exception
+            self.drop()
+            raise TransactionError(self._unrecorded_use)
         commands = self.commands
         self.commands = []
         if self.outcome is not None or self.io_violation or self._newer_code_error:
@@ -319,7 +324,7 @@ class FunctionRunner(DeterministicLoop):
                     raise
             case DeclaredError(value):
                 self._error_codecs[step.name] = step.error_codec
-                raise step.error_codec.decode(value)
+                raise step.error_codec.decode(value, self._report_unrecorded)
             case StepFailure(error, message):
                 raise StepFailed(error, message)
             case StepRejected(reason):
@@ -380,6 +385,9 @@ class FunctionRunner(DeterministicLoop):
         """Abandon the wait for an event."""
         if self._listening.pop(key, None) is not None:
             self.commands.append(AbandonCommand(key))
+
+    def _report_unrecorded(self, reason: str) -> None:
+        self._unrecorded_use = self._unrecorded_use or reason
 
     def _next_occurrence(self, call: str) -> int:
         """Count a call, and return the number of equal calls before it."""

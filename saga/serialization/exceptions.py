@@ -5,8 +5,8 @@ step lists the classes. For any other exception the journal stores the class nam
 and no class is looked up by that name.
 
 A declared exception's arguments and attributes are stored too. They are decoded by the annotations
-of the exception's class and its `__init__`; plain values need none. Of any other value only the
-text is stored, and using it raises an error that explains this.
+of the exception's class and its `__init__`; plain values need none. Any other value is stored as
+text, which 0.9.0 reads, and as a snapshot of the parts that error handlers commonly read.
 """
 
 from __future__ import annotations
@@ -14,14 +14,10 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import inspect
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from datetime import date, datetime, time, timedelta
-from decimal import Decimal
 from enum import Enum, auto
-from types import MemberDescriptorType
-from typing import Any, NoReturn, TypeGuard, get_type_hints
-from uuid import UUID
+from typing import Any, TypeGuard, get_type_hints
 
 import msgspec
 from msgspec.structs import replace
@@ -33,21 +29,36 @@ from syncpoint.coordinator.errors import (
     StepFailed,
     TransactionError,
 )
+from syncpoint.coordinator.passwords import VALUE_MASK, SecretMasker, is_secret
 from syncpoint.coordinator.sanitize import get_error_message
+from syncpoint.coordinator.values.hints import reachable_classes
 from syncpoint.coordinator.values.plain import read_model, write_model
 
+from .class_names import find_class, list_subclasses, qualify
+from .pydantic_errors import (
+    describe_validation_error,
+    is_validation_error,
+    read_validation_error,
+    write_validation_error,
+)
+from .snapshot_reader import SnapshotReader
+from .snapshot_writer import SnapshotWriter, list_attributes
+from .snapshots import COLLECTION_TYPES, SCALAR_TYPES, ObjectSnapshot, Snapshot, TextSnapshot
+from .unrecorded import UnrecordedValue, UseReporter
 from .values import MAX_VALUE_BYTES
 
 MAX_TEXT_CHARACTERS = 2000
 
 _BUILTIN_TYPES = {
-    cls.__name__: cls
-    for cls in (
-        *(str, int, float, bool, bytes, list, dict, tuple, set, frozenset),
-        *(Decimal, UUID, datetime, date, time, timedelta),
-    )
+    **{cls.__name__: cls for cls in (str, int, float, bool, dict)},
+    **SCALAR_TYPES,
+    **COLLECTION_TYPES,
 }
 _TEXT_ONLY = "text"
+_WHOLE_ERROR = ""
+"""The key of a snapshot that holds all of an exception's state; null if that was too large."""
+_RESERVED_BYTES = 2048
+"""Room for the names of the class."""
 
 
 class ExceptionPayload(msgspec.Struct, omit_defaults=True):
@@ -59,6 +70,9 @@ class ExceptionPayload(msgspec.Struct, omit_defaults=True):
             `_TEXT_ONLY`. The keys are attribute names, and "0", "1", ... for arguments.
         cause: The `__cause__` of a `SagaCompensated`.
         step: In a cause, a step or saga that declares its class.
+        qualified: The qualified name of its class. Absent in the journals of 0.9.0 and earlier.
+        namesakes: The qualified names of the other declared classes that are called `error`.
+        snapshots: For the same keys as `kinds`, snapshots that replace the parts.
     """
 
     error: str
@@ -67,66 +81,82 @@ class ExceptionPayload(msgspec.Struct, omit_defaults=True):
     kinds: dict[str, str] = {}
     cause: ExceptionPayload | None = None
     step: str = ""
+    qualified: str = ""
+    namesakes: list[str] = []
+    snapshots: dict[str, msgspec.Raw] = {}
 
     @property
     def text(self) -> str:
         return ", ".join(str(msgspec.json.decode(argument)) for argument in self.args)
 
 
-class UnrecordedValue:
-    """Placeholder for a value that could not be recorded. It prints like the original."""
+class _Part(msgspec.Struct):
+    """The stored forms of one argument or attribute. See `ExceptionPayload`."""
 
-    def __init__(self, text: str, subject: str) -> None:
-        self._text = text
-        self._reason = (
-            f"{subject} was {text:.80}, of which only the text was recorded: annotate it in the "
-            "__init__ of the exception, with a class that its module knows, or carry plain values"
+    data: msgspec.Raw
+    kind: str
+    snapshot: msgspec.Raw | None = None
+
+    @property
+    def size(self) -> int:
+        return len(self.data) + len(self.snapshot or b"")
+
+
+def to_payload(error: Exception, max_bytes: int) -> ExceptionPayload:
+    """Convert an exception to its stored form, without its largest parts if it is too large."""
+    name = type(error).__name__
+    if is_validation_error(type(error)):
+        state = {_WHOLE_ERROR: _to_json(write_validation_error(error))}
+        text = _to_masked_text("", describe_validation_error(error))
+        return replace(_to_text_payload(name, text), snapshots=state)
+    annotations = _annotations(type(error))
+    attributes = list_attributes(error)
+    args = {str(index): value for index, value in enumerate(error.args)}
+    values = {**args, **attributes}
+    parts = {key: _to_part(error, key, values[key], annotations.get(key)) for key in values}
+
+    def assemble() -> ExceptionPayload:
+        return ExceptionPayload(
+            name,
+            [parts[key].data for key in args],
+            {key: parts[key].data for key in attributes},
+            {key: part.kind for key, part in parts.items() if part.kind},
+            snapshots={key: p.snapshot for key, p in parts.items() if p.snapshot is not None},
         )
 
-    def __repr__(self) -> str:
-        return self._text
-
-    def __getattr__(self, name: str) -> NoReturn:
-        raise AttributeError(object.__getattribute__(self, "_reason"))
-
-
-def to_payload(error: Exception) -> ExceptionPayload:
-    """Convert an exception to its stored form."""
-    annotations = _annotations(type(error))
-    kinds: dict[str, str] = {}
-
-    def recorded(name: str, value: object) -> msgspec.Raw:
-        data, kind = _encode_part(value, annotations.get(name))
-        if kind:
-            kinds[name] = kind
-        return data
-
-    return ExceptionPayload(
-        type(error).__name__,
-        [recorded(str(index), part) for index, part in enumerate(error.args)],
-        {name: recorded(name, part) for name, part in _attributes(error).items()},
-        kinds,
-    )
+    # Handlers read attributes, which the arguments often repeat.
+    for key in sorted(parts, key=lambda key: -parts[key].size * (2 if key in args else 1)):
+        if len(msgspec.json.encode(assemble())) <= max_bytes:
+            break
+        parts[key] = _Part(_to_json(_to_masked_text(key, values[key])), _TEXT_ONLY)
+    return assemble()
 
 
-def from_payload(kind: type[Exception], payload: ExceptionPayload) -> Exception:
+def from_payload(
+    kind: type[Exception], payload: ExceptionPayload, report: UseReporter | None
+) -> Exception:
     """Reconstruct an exception of class `kind`. Errors from the class's own code propagate."""
+    if (state := payload.snapshots.get(_WHOLE_ERROR)) is not None:
+        if not is_validation_error(kind):
+            raise ValueError(f"the attributes of {kind.__name__} were not recorded")
+        return read_validation_error(kind, _snapshot_decoder.decode(state), report)
     annotations = _annotations(kind)
 
-    def read(name: str, subject: str, data: msgspec.Raw) -> Any:
-        if payload.kinds.get(name) == _TEXT_ONLY:
-            return UnrecordedValue(msgspec.json.decode(data), f"{subject} of {kind.__name__}")
-        return _decode_part(data, payload.kinds.get(name, ""), annotations.get(name))
+    def read(reader: SnapshotReader, key: str, data: msgspec.Raw) -> Any:
+        path = f"{kind.__name__}.args[{key}]" if key.isdigit() else f"{kind.__name__}.{key}"
+        annotation = annotations.get(key)
+        if (snapshot := payload.snapshots.get(key)) is not None:
+            reader = replace(reader, annotated=list(reachable_classes(annotation)))
+            return reader.read(_snapshot_decoder.decode(snapshot), path)
+        if payload.kinds.get(key) == _TEXT_ONLY:
+            return reader.read(TextSnapshot(msgspec.json.decode(data)), path)
+        return _decode_part(data, payload.kinds.get(key, ""), annotation)
 
-    args = [read(str(index), f"argument {index}", part) for index, part in enumerate(payload.args)]
-    error = kind.__new__(kind, *args)  # __init__ may take other arguments than `args`
-    attributes = {name: read(name, name, part) for name, part in payload.fields.items()}
-    for name, value in {"args": tuple(args), **attributes}.items():
-        member = getattr(kind, name, None)
-        if isinstance(member, property) and member.fset is None:
-            continue  # the class that recorded it stored what this one computes
-        object.__setattr__(error, name, value)  # also works for a frozen dataclass
-    return error
+    return SnapshotReader(report).build_error(
+        kind,
+        lambda reader: [read(reader, str(index), data) for index, data in enumerate(payload.args)],
+        lambda reader: {name: read(reader, name, data) for name, data in payload.fields.items()},
+    )
 
 
 def safe_str(value: object) -> str:
@@ -138,19 +168,61 @@ def safe_str(value: object) -> str:
     return text if len(text) <= MAX_TEXT_CHARACTERS else text[: MAX_TEXT_CHARACTERS - 1] + "…"
 
 
-def _encode_part(value: object, annotation: Any) -> tuple[msgspec.Raw, str]:
-    """Return a value as JSON with its `ExceptionPayload.kinds` entry; empty if none is needed."""
-    try:
+def _to_part(error: Exception, key: str, value: object, annotation: Any) -> _Part:
+    """Encode an argument or attribute, with a snapshot unless plain JSON restores it exactly."""
+    part, is_exact = _to_plain_part(value, annotation)
+    # An error with headers is a server's response, whose content the application did not choose.
+    is_foreign = vars(error).get("headers") is not None
+    is_message = type(value) is str and value in get_error_message(error)
+    if part is not None and is_exact and (is_message or not is_foreign):
+        return part
+    writer = SnapshotWriter(error)
+    snapshot = writer.write(value, is_named_secret=is_secret(key, value))
+    if part is not None and is_exact and not writer.has_masked:
+        return part
+    if isinstance(snapshot, ObjectSnapshot) and isinstance(snapshot.text, TextSnapshot):
+        value = snapshot.text.text
+    if part is None or writer.has_masked:
+        part = _Part(_to_json(_to_masked_text(key, value, writer.masker)), _TEXT_ONLY)
+    if part.kind != _TEXT_ONLY or not isinstance(snapshot, TextSnapshot):
+        part.snapshot = _to_json(snapshot)
+    return part
+
+
+def _to_plain_part(value: object, annotation: Any) -> tuple[_Part | None, bool]:
+    """Return a value as plain JSON, if that restores an equal one, and whether its types stay."""
+    if issubclass(type(value), UnrecordedValue):
+        return None, False
+    with suppress(Exception):  # the value's own code may raise
         data = msgspec.Raw(msgspec.json.encode(value, enc_hook=write_model))
         for kind in ("", type(value).__name__):
             copy = _decode_part(data, kind, annotation)
             if type(copy) is type(value) and copy == value:
-                return data, kind
-    except Exception:  # the value's own code may raise
-        pass
-    # A string that is not valid JSON text is still restored as a string, with escapes.
-    kind = "str" if isinstance(value, str) else _TEXT_ONLY
-    return msgspec.Raw(msgspec.json.encode(safe_str(value))), kind
+                return _Part(data, kind), _has_same_types(copy, value)
+    if isinstance(value, str):  # one that is not valid JSON text is restored with escapes
+        return _Part(_to_json(safe_str(value)), "str"), type(value) is str
+    return None, False
+
+
+def _has_same_types(copy: Any, value: Any) -> bool:
+    """Compare the types within equal values: a member of an `IntEnum` equals its number."""
+    if type(copy) is not type(value):
+        return False
+    if isinstance(value, dict):
+        return all(map(_has_same_types, copy.items(), value.items()))
+    if isinstance(value, set | frozenset):
+        return set(map(type, copy)) == set(map(type, value))
+    return not isinstance(value, list | tuple) or all(map(_has_same_types, copy, value))
+
+
+def _to_masked_text(key: str, value: object, masker: SecretMasker | None = None) -> str:
+    if is_secret(key, value):
+        return VALUE_MASK
+    return safe_str((masker or SecretMasker()).mask_message(get_error_message(value)))
+
+
+def _to_json(value: object) -> msgspec.Raw:
+    return msgspec.Raw(msgspec.json.encode(value))
 
 
 def _decode_part(data: msgspec.Raw, kind: str, annotation: Any) -> Any:
@@ -159,17 +231,6 @@ def _decode_part(data: msgspec.Raw, kind: str, annotation: Any) -> Any:
         return msgspec.json.decode(data, type=target_type, dec_hook=read_model)
     except (TypeError, ValueError):  # for example, a string that __init__ derived from the argument
         return msgspec.json.decode(data)
-
-
-def _attributes(error: Exception) -> dict[str, Any]:
-    """Return an exception's attributes, including those in `__slots__`."""
-    slots = [
-        name
-        for cls in type(error).__mro__
-        for name, member in vars(cls).items()
-        if isinstance(member, MemberDescriptorType) and not name.startswith("__")
-    ]
-    return {**{name: getattr(error, name) for name in slots if hasattr(error, name)}, **vars(error)}
 
 
 def _annotations(kind: type[Exception]) -> dict[str, Any]:
@@ -196,6 +257,7 @@ Two subclasses are definite: `SagaCompensated`, which is final for its saga id, 
 """
 
 _decoder = msgspec.json.Decoder(ExceptionPayload)
+_snapshot_decoder: msgspec.json.Decoder[Snapshot] = msgspec.json.Decoder(Snapshot)
 
 
 class ErrorKind(Enum):
@@ -278,6 +340,7 @@ class DeclaredErrorCodec:
     ) -> None:
         """Raise `ConfigurationError` for a class that leaves a step's effect unknown."""
         self._get_codecs = get_codecs
+        self._step = step
         self.classes = tuple(classes)
         for cls in self.classes:
             if not (isinstance(cls, type) and issubclass(cls, Exception)):
@@ -294,31 +357,55 @@ class DeclaredErrorCodec:
         return isinstance(error, self.classes) and _find_kind(error) is not ErrorKind.CONDITION
 
     def encode(self, error: Exception) -> bytes:
-        """Encode an exception; only its message if it is too large or cannot be reconstructed."""
-        payload = to_payload(error)
-        candidates = [payload]
-        if isinstance(error, SagaCompensated) and isinstance(error.__cause__, Exception):
-            candidates.insert(0, replace(payload, cause=self._encode_cause(error.__cause__)))
-        for data in map(msgspec.json.encode, candidates):
-            if len(data) <= MAX_VALUE_BYTES and _has_class_of(self.decode(data), error):
-                return data
-        return msgspec.json.encode(_to_text_payload(type(error).__name__, safe_str(error)))
+        """Encode an exception, without the parts that exceed the limit for a value."""
+        return msgspec.json.encode(self._to_payload(error, MAX_VALUE_BYTES - _RESERVED_BYTES))
 
-    def _encode_cause(self, error: Exception) -> ExceptionPayload:
+    def _to_payload(self, error: Exception, max_bytes: int) -> ExceptionPayload:
+        cls = type(error)
+        payload = to_payload(error, max_bytes)
+        if (remaining := max_bytes - len(msgspec.json.encode(payload))) < 0:
+            payload = _to_text_payload(cls.__name__, safe_str(error))
+            payload.snapshots = {_WHOLE_ERROR: _to_json(None)}
+        elif isinstance(error, SagaCompensated) and isinstance(error.__cause__, Exception):
+            payload.cause = self._encode_cause(error.__cause__, remaining)
+        payload.qualified = qualify(cls)
+        similar = self._list_classes(cls.__name__)
+        payload.namesakes = sorted(set(map(qualify, similar)) - {payload.qualified})
+        return payload
+
+    def _encode_cause(self, error: Exception, max_bytes: int) -> ExceptionPayload:
         for step, codec in self._get_codecs().items():
             if isinstance(error, codec.classes):
-                return replace(_decoder.decode(codec.encode(error)), step=step)
+                return replace(codec._to_payload(error, max_bytes), step=step)
         cause = unwrap_group(error)
         if isinstance(cause, StepFailed):
             return _to_text_payload(cause.error, cause.message)
         return _to_text_payload(type(cause).__name__, safe_str(cause))
 
-    def decode(self, data: bytes) -> Exception:
+    def decode(self, data: bytes, report: UseReporter | None = None) -> Exception:
         """Reconstruct an exception with its class, arguments and attributes.
 
         Return `StepFailed` instead if the class is no longer declared or reconstruction fails.
+
+        Args:
+            data: The encoded exception.
+            report: For a saga function: receives the reason to park it, now if the result is such
+                a `StepFailed`, or later if it uses a value that was not recorded.
         """
-        return self._rebuild(_decoder.decode(data))
+        payload = _decoder.decode(data)
+        kind = self._find_class(payload)
+        error = self._rebuild(payload, kind, report)
+        # Without a qualified name, `StepFailed` may be what the saga function got in its first run.
+        if report is not None and payload.qualified and type(error) is not kind:
+            problem = (
+                "is not one of its `errors` in this process. Declare and import the class; if it "
+                "was moved or renamed, also import it under its old name in its old module"
+                if kind is None
+                else "cannot be rebuilt from the journal. Catch it in the step, and raise an "
+                "exception of your own with plain or annotated attributes"
+            )
+            report(f"{self._step} raised {payload.qualified}, which {problem}")
+        return error
 
     def find_refusal(self, data: bytes) -> Exception | None:
         """Return another service's declared error, if a class of that name is declared here.
@@ -326,24 +413,48 @@ class DeclaredErrorCodec:
         The error may also be the cause with which a child of that service's saga failed.
         """
         payload = _decoder.decode(data)
-        while not isinstance(error := self._rebuild(payload), self.classes):
+        while True:
+            error = self._rebuild(payload, self._find_remote_class(payload), None)
+            if isinstance(error, self.classes):
+                _fill_defaults(error)
+                return error
             if payload.cause is None or not payload.cause.step:
                 return None
             payload = payload.cause
-        _fill_defaults(error)
-        return error
 
-    def _rebuild(self, payload: ExceptionPayload) -> Exception:
-        kind = next(
-            (cls for cls in _with_subclasses(self.classes) if cls.__name__ == payload.error), None
-        )
+    def _list_classes(self, name: str) -> list[type[Exception]]:
+        return [cls for cls in list_subclasses(self.classes) if cls.__name__ == name]
+
+    def _find_class(self, payload: ExceptionPayload) -> type[Exception] | None:
+        similar = self._list_classes(payload.error)
+        if not payload.qualified:
+            return next(iter(similar), None)
+        # A factory makes several classes of one name, as botocore does for each client.
+        exact = next((cls for cls in similar if qualify(cls) == payload.qualified), None)
+        return find_class(payload.qualified, self.classes, payload.namesakes) or exact
+
+    def _find_remote_class(self, payload: ExceptionPayload) -> type[Exception] | None:
+        """Match a class by its short name, since services need not share their modules."""
+        similar = self._list_classes(payload.error)
+        exact = [
+            cls for cls in similar if not payload.qualified or qualify(cls) == payload.qualified
+        ]
+        if exact:
+            return exact[0]
+        others = [cls for cls in similar if qualify(cls) not in payload.namesakes]
+        matches = [cls for cls in others if cls in self.classes] or others
+        return matches[0] if len(matches) == 1 else None
+
+    def _rebuild(
+        self, payload: ExceptionPayload, kind: type[Exception] | None, report: UseReporter | None
+    ) -> Exception:
         error: Exception = StepFailed(payload.error, payload.text)
         with suppress(Exception):  # the exception's own code may raise
             if kind is not None:
-                error = from_payload(kind, payload)
+                error = from_payload(kind, payload, report)
             if (cause := payload.cause) is not None:
                 codec = self._get_codecs().get(cause.step) or DeclaredErrorCodec((), "")
-                error.__cause__ = codec._rebuild(cause)
+                error.__cause__ = codec._rebuild(cause, codec._find_class(cause), report)
         return error
 
 
@@ -360,14 +471,8 @@ def _fill_defaults(error: Exception) -> None:
                 object.__setattr__(error, name, parameter.default)
 
 
-def _has_class_of(copy: Exception, error: Exception) -> bool:
-    """Return whether decoding kept the class. A base class of the same name also counts."""
-    has_same_name = type(copy).__name__ == type(error).__name__
-    return isinstance(copy, type(error)) or (has_same_name and isinstance(error, type(copy)))
-
-
 def _to_text_payload(error: str, message: str) -> ExceptionPayload:
-    return ExceptionPayload(error, [msgspec.Raw(msgspec.json.encode(message))], {})
+    return ExceptionPayload(error, [_to_json(message)], {})
 
 
 def _is_indefinite(kind: type[Exception]) -> bool:
@@ -400,9 +505,3 @@ def unwrap_group(error: BaseException) -> BaseException:
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
     return error
-
-
-def _with_subclasses(classes: Sequence[type[Exception]]) -> Iterator[type[Exception]]:
-    for cls in classes:
-        yield cls
-        yield from _with_subclasses(cls.__subclasses__())

@@ -10,7 +10,7 @@ from uuid import UUID
 
 import pytest
 
-from syncpoint.coordinator.errors import SagaCompensated
+from syncpoint.coordinator.errors import ConfigurationError, SagaCompensated
 from syncpoint.saga.serialization.exceptions import DeclaredErrorCodec, format_declared_error
 from syncpoint.saga.serialization.values import MAX_VALUE_BYTES
 
@@ -80,13 +80,14 @@ def test_string_argument_is_not_converted_to_annotated_type() -> None:
     assert round_trip(Unknown(UUID(int=7))).args == (str(UUID(int=7)),)
 
 
-def test_unannotated_argument_keeps_only_its_text() -> None:
+def test_unannotated_argument_keeps_its_text_and_common_attributes() -> None:
     error = SoldOut("apple", Order("42"))
     restored = round_trip(error)
     assert (type(restored), str(restored)) == (SoldOut, str(error))
     (_, order) = restored.args
-    with pytest.raises(AttributeError, match=r"argument 1 of SoldOut was Order.*: annotate it"):
-        _ = order.id
+    assert order.id == "42"
+    with pytest.raises(ConfigurationError, match=r"SoldOut.args\[1\] was used, .* annotated"):
+        _ = order == Order("42")
     assert str(round_trip(restored)) == str(error), "as when the saga function raises it again"
 
 

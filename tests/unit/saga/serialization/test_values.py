@@ -284,12 +284,18 @@ def test_declared_error_keeps_its_attributes(kind: type[SoldOut]) -> None:
 
 
 def test_unrestorable_error_keeps_name_and_message() -> None:
-    declared = DeclaredErrorCodec([pydantic.ValidationError], "reserve()")
-    with pytest.raises(pydantic.ValidationError) as raised:
-        Address.model_validate({})
-    restored = declared.decode(declared.encode(raised.value))
-    assert isinstance(restored, StepFailed) and restored.error == "ValidationError"
-    assert "Field required" in restored.message
+    class Sealed(Exception):
+        def __new__(cls, *args: object, key: str = "") -> Any:
+            return {"right": super().__new__(cls)}[key]
+
+        def __init__(self, message: str, key: str) -> None:
+            super().__init__(message)
+
+    declared = DeclaredErrorCodec([Sealed], "reserve()")
+    reasons: list[str] = []
+    restored = declared.decode(declared.encode(Sealed("no", key="right")), reasons.append)
+    assert repr(restored) == "StepFailed('Sealed', 'no')"
+    assert "Sealed, which cannot be rebuilt" in reasons[0]
 
 
 def test_error_no_longer_declared_keeps_its_name() -> None:
