@@ -374,7 +374,9 @@ class Sagas(SagaExtension):
             idempotency_key: A function that gets a call's arguments, and returns the text that
                 identifies the call among those of its step or compensation. A repeated attempt
                 then finds the first saga, even if other arguments have changed. Within one attempt,
-                each call starts a saga. By default all arguments identify the call.
+                each call starts a saga, but repeating the key of an unfinished call parks the
+                caller. By default all arguments identify the call, and an attempt that changes
+                them parks the caller.
 
         Returns:
             A decorator that creates the saga function.

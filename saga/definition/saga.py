@@ -360,6 +360,7 @@ class SagaFunction(DecoratedFunction[SagaDefinition], Generic[P, R, H]):
 
         It runs if the saga function that called this one is compensated, or cancels the call too
         late to stop it. Like a step's compensation, it may do I/O and is retried until it returns.
+        Without one the parent is parked, unless this saga's steps were all harmless.
 
         Args:
             function: Takes the saga's result, followed by the saga's arguments.

@@ -165,12 +165,10 @@ class ChildCall(StepDefinition):
         return True
 
     async def _find_result(self, child: str) -> bytes | None:
-        done = await self._find_completion(child)
-        return None if done is None else self._get_result(child, done)
-
-    async def _find_completion(self, child: str) -> SagaFinished | None:
         _, done = await _read_end(self._runtime.engine().journal, child)
-        return done if done is not None and done.state is SagaState.COMPLETED else None
+        if done is None or done.state is not SagaState.COMPLETED:
+            return None
+        return self._get_result(child, done)
 
     def _get_result(self, child: str, done: SagaFinished) -> bytes:
         if done.result or self._saga.resolve_hints()["return"] in (None, type(None)):

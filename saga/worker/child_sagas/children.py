@@ -44,9 +44,9 @@ from ...definition.remote import RemoteDefinition
 from ...journal import codec
 from ...journal.relatives import is_child
 from ...journal.retention import read_start_record
-from ...journal.store import catch_up, end_if_unstarted, find_run, get_service, read_entries
+from ...journal.store import catch_up, end_if_unstarted, find_run, get_service
 from ..clock import WorkerClock
-from .remote_calls import RemoteCallHistory
+from .remote_calls import RemoteCallHistory, find_compensated_end
 
 if TYPE_CHECKING:
     from ..driver import SagaDriver
@@ -398,15 +398,8 @@ async def choose_remote_id(journal: Journal, remote: RemoteDefinition, call: str
 
 
 async def _has_failed(journal: Journal, remote: RemoteDefinition, run: SagaRun) -> bool:
-    if run.is_forgotten:
-        return read_start_record(run.start).state == SagaState.COMPENSATED
-    entries = await read_entries(journal, run.start.run, run.entries - 1) if run.ended_ms else []
-    done = entries[-1].events[-1] if entries else None
-    return (
-        isinstance(done, SagaFinished)
-        and done.state is SagaState.COMPENSATED
-        and remote.find_refusal(done) is None
-    )
+    done = await find_compensated_end(journal, run)
+    return done is not None and remote.find_refusal(done) is None
 
 
 def _explain_blocked(saga: str, state: SagaJournalState) -> str:

@@ -19,7 +19,7 @@ from collections.abc import Container, Iterable
 from itertools import count
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.log.journal import Journal
+from syncpoint.coordinator.log.journal import Journal, SagaRun
 
 from ...core.model import ChildLinked, SagaFinished, SagaState
 from ...definition.remote import RemoteDefinition
@@ -196,12 +196,14 @@ class RemoteCallHistory:
     async def _is_compensated(self, saga: str) -> bool:
         """Return False also for a saga that the log lacks, since its start may be in flight."""
         run = await find_run(self._journal, saga)
-        if run is None:
-            return False
-        if run.is_forgotten:
-            return read_start_record(run.start).state == SagaState.COMPENSATED
-        if run.ended_ms is None:
-            return False
-        entries = await read_entries(self._journal, run.start.run, run.entries - 1)
-        done = entries[-1].events[-1] if entries else None
-        return isinstance(done, SagaFinished) and done.state is SagaState.COMPENSATED
+        return run is not None and await find_compensated_end(self._journal, run) is not None
+
+
+async def find_compensated_end(journal: Journal, run: SagaRun) -> SagaFinished | None:
+    """Return the final event of a saga that was compensated, or None for any other saga."""
+    if run.is_forgotten:
+        is_compensated = read_start_record(run.start).state == SagaState.COMPENSATED
+        return SagaFinished(SagaState.COMPENSATED) if is_compensated else None
+    entries = await read_entries(journal, run.start.run, run.entries - 1) if run.ended_ms else []
+    done = entries[-1].events[-1] if entries else None
+    return done if isinstance(done, SagaFinished) and done.state is SagaState.COMPENSATED else None
