@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import contextmanager, nullcontext
 
-from syncpoint import Outcome
+from syncpoint import Outcome, SagaCompensated
 from syncpoint.coordinator.transaction.context import current
 from syncpoint.coordinator.transaction.retries import is_retryable
 
@@ -144,6 +144,9 @@ class RunningCall:
             self.model.disagree("a call with a new key returned without running")
         elif error is not None and commits >= records:
             self.model.disagree("a call raised although it committed", repr(error))
+        is_undone = node.host == "step" and isinstance(error, SagaCompensated)
+        if is_undone and self.model.configuration.has_saga_checks:
+            self.model.disagree("an undeclared exception compensated a saga", repr(error))
         if error is not None and not is_retryable(error):
             for effect in self.early_changes:
                 effect.is_forfeited |= effect.state is not State.PENDING

@@ -54,6 +54,8 @@ class Configuration:
             `own-log`, which is otherwise like `two`.
         ordered: The option of the outbox, which is in `a`.
         has_connection_sends: False for a recorded release that lacks `send(connection=...)`.
+        has_saga_checks: False for a recorded release that starts a saga in a plain `atomic()`
+            block, and compensates after an undeclared exception.
     """
 
     stack: str
@@ -62,6 +64,7 @@ class Configuration:
     ordered: bool = False
     has_broker: bool = False
     has_connection_sends: bool = True
+    has_saga_checks: bool = True
 
     @property
     def is_sync(self):

@@ -442,10 +442,23 @@ class Frame:
             handle.effects.append(effect)
 
     def on_enqueue(self, _, execution):
-        return self.producing("saga", execution)
+        return self.reaching_saga("saga", execution)
 
     def on_notify(self, _, execution):
-        return self.producing("event", execution)
+        return self.reaching_saga("event", execution)
+
+    @contextmanager
+    def reaching_saga(self, kind, execution):
+        """Surround a start or an event, which a plain `atomic()` block must reject."""
+        is_in_atomic = any(each.handle.via == ORM for each in self.savepoints)
+        try:
+            with self.producing(kind, execution):
+                yield
+        finally:
+            if is_in_atomic and (self.is_late or not self.is_active):
+                self.model.grounds.add(Ground.PLAIN_ATOMIC)
+        if is_in_atomic and not self.is_active:
+            self.model.disagree(f"a plain atomic() block accepted the {kind}")
 
     def on_raise(self, *_):
         return nullcontext()

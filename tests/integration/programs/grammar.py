@@ -14,6 +14,7 @@ from functools import partial
 from . import syntax
 from .configuration import STOCK_DB
 from .connection_sends import add_connection_sends
+from .plain_starts import add_plain_starts
 from .syntax import CONNECTION, ORM, PROVIDED, SESSION, SHOP, STOCK
 
 STATEMENTS = {
@@ -585,5 +586,5 @@ def generate(seed, configuration):
     for attempt in itertools.count():
         program = Generator(f"{seed}.{attempt}", configuration).make_program()
         if sum(1 for _ in syntax.walk(program)) <= MAX_STATEMENTS:
-            return add_connection_sends(program, seed)
+            return add_plain_starts(add_connection_sends(program, seed), seed)
     raise AssertionError("unreachable")

@@ -16,6 +16,7 @@ class Ground(Enum):
     UNENLISTED = "writes to .* outside the transaction"
     UNFLUSHED = "a session had uncommitted changes"
     INHERITED_TENANT = "TO DEFAULT"
+    PLAIN_ATOMIC = "was rejected in Django's atomic"
     EARLIER_CALL = "declare_calls_independent"
 
     def __str__(self):

@@ -22,6 +22,10 @@ from syncpoint.http import TransactionMiddleware, WSGITransactionMiddleware
 from syncpoint.kafka import Consumer
 
 from .effects import Circumstance
+from .errors import Planned
+
+MAX_STEP_ATTEMPTS = 6
+"""A step retries status 500 and aborts without limit, but a program's failure may be permanent."""
 
 
 class SagaHost:
@@ -30,6 +34,7 @@ class SagaHost:
     def __init__(self, coordinator, is_sync):
         self.sagas = sagas = Sagas(coordinator, service="shop")
         self._function = None
+        self._attempts = 0
         step = sagas.step(transactional=True, harmless=True, backoff=0.001)
 
         @sagas.saga
@@ -43,6 +48,7 @@ class SagaHost:
 
             @step
             def run_function() -> None:
+                self._count_attempt()
                 self._function()
 
             @sagas.saga
@@ -57,6 +63,7 @@ class SagaHost:
 
             @step
             async def run_function() -> None:
+                self._count_attempt()
                 await self._function()
 
             @sagas.saga
@@ -73,7 +80,13 @@ class SagaHost:
 
     def run_as_step(self, function):
         self._function = function
+        self._attempts = 0
         return self._host()
+
+    def _count_attempt(self):
+        self._attempts += 1
+        if self._attempts > MAX_STEP_ATTEMPTS:
+            raise Planned("an undeclared exception parks the saga")
 
     async def list_enqueued(self, effects):
         found = []
