@@ -10,7 +10,7 @@ import msgspec
 from syncpoint.coordinator.runtime.commands import complete_commands
 from syncpoint.coordinator.time_format import format_moment, format_span
 from syncpoint.saga.core.marks import PAST_PIVOT_NEXT_STEP
-from syncpoint.saga.core.model import LOCK_STEP, SagaState, is_commit_wait
+from syncpoint.saga.core.model import LOCK_STEP, THREAD_WAIT, SagaState, is_commit_wait
 from syncpoint.saga.core.park_advice import FUNCTION_NEXT_STEP, FUNCTION_RAISED, STEP_NEXT_STEP
 from syncpoint.saga.core.protocol import RAISED_PAST_PIVOT
 from syncpoint.saga.core.status import UNOWNED_AFTER_MS
@@ -103,7 +103,15 @@ class SagaExplainer(msgspec.Struct, frozen=True, kw_only=True):
             if work.state == WorkState.SKIPPED or (self.is_lra and work.state == WorkState.FAILED)
         ]
         effects = f"The effects of {_join(names)}" if names else "Some of its effects"
-        return SagaSummary(f"It ended {when}. {effects} may remain.", severity="warning")
+        status = f"It ended {when}. {effects} may remain."
+        if not line.skipped_cleanup:
+            return SagaSummary(status, severity="warning")
+        return SagaSummary(
+            f"{status} Its cancellation skipped {_join(line.skipped_cleanup)}, which its function "
+            "calls in `finally` or `except`.",
+            "Do that work by hand, and move it into a compensation.",
+            "warning",
+        )
 
     def _explain_queued(self, due_ms: int) -> SagaSummary:
         if due_ms > self.now_ms:
@@ -153,6 +161,14 @@ class SagaExplainer(msgspec.Struct, frozen=True, kw_only=True):
                 "warning",
             )
         running = [pair for pair in iter_operations(line) if pair[1].ended_ms is None]
+        for step, work in running:
+            if work.awaited_limit == THREAD_WAIT:
+                return SagaSummary(
+                    f"{_capitalize(name_operation(step, work))} waits for {THREAD_WAIT}.",
+                    "A timeout or a cancellation cannot stop a thread. The saga continues when it "
+                    "ends. If it hangs, restart the process that owns the saga.",
+                    "warning",
+                )
         failing = [pair for pair in running if pair[1].failures]
         if running and not failing and all(work.awaited_limit for _, work in running):
             names = _join([work.awaited_limit for _, work in running])

@@ -278,7 +278,7 @@ class HeartbeatDue(msgspec.Struct, frozen=True, gc=False):
 
 
 class RowsAwaited(msgspec.Struct, frozen=True, gc=False):
-    """A `CallStep` or `FenceStep` waits for the rows of its commit, or has ended that wait.
+    """A `CallStep` or `FenceStep` waits for its commit's rows or its threads, or no longer does.
 
     It is recorded with `note` as `LimitAwaited.limit`. Unlike `CallWaiting`, the call was made.
     """

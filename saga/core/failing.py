@@ -15,10 +15,13 @@ import msgspec
 
 from syncpoint.coordinator.config import Settings
 
-from .model import MARKED_AS_FAILED, DeclaredError, StepFailure
+from .model import MARKED_AS_FAILED, THREAD_WAIT, DeclaredError, StepFailure
 from .state import SagaJournalState
 
 _DEFAULTS = Settings()
+
+THREAD_STILL_RUNNING = "thread still running"
+"""The `error` of an operation that waits for a thread. It need not have failed before."""
 
 
 class FailureKind(msgspec.Struct, frozen=True):
@@ -64,6 +67,8 @@ class FailingOperation(msgspec.Struct, frozen=True):
         subject = subjects.get(self.operation, f"the {self.operation} callback to")
         count = "once" if self.attempts == 1 else f"{self.attempts:,} times"
         label = f"{subject} {self.name}" if self.name else f"a {self.operation}"
+        if self.error == THREAD_STILL_RUNNING:
+            return f"{label} waits for {THREAD_WAIT}"
         return f"{label} failed {count if self.is_exact else f'at least {count}'}"
 
 
@@ -125,7 +130,8 @@ class FailureThreshold(msgspec.Struct, frozen=True):
 
         The duration ends at the last failure, so a long attempt after one failure does not count.
         """
-        until_ms = operation.last_ms if operation.is_exact else now_ms
+        is_ongoing = not operation.is_exact or operation.error == THREAD_STILL_RUNNING
+        until_ms = now_ms if is_ongoing else operation.last_ms
         seconds = (until_ms - operation.since_ms) / 1000
         return operation.attempts >= self.attempts or seconds >= self.seconds
 

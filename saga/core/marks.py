@@ -130,7 +130,7 @@ def terminate(state: SagaJournalState | None, by: str, reason: str) -> Intervent
         remaining += [
             f"child saga {saga}" for links in state.children.attached.values() for saga in links
         ]
-        skipped = [*state.skipped, *state.children.skipped]
+        skipped = state.list_skipped()
     skipped += [CompensationSkipped(StepId(step), by, reason) for step in remaining]
     if (more := len(skipped) - MAX_LISTED_STEPS) > 1:
         skipped[MAX_LISTED_STEPS:] = [CompensationSkipped(StepId(f"{more} more steps"), by, reason)]

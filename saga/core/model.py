@@ -448,6 +448,12 @@ class EventValidated(msgspec.Struct, frozen=True, array_like=True, tag="validate
     value: bytes
 
 
+class CleanupSkipped(msgspec.Struct, frozen=True, array_like=True, tag="cleanup", gc=False):
+    """The cancelled saga function called the step `name`, as in `finally`. It was not run."""
+
+    name: str
+
+
 class ProgressReported(msgspec.Struct, frozen=True, array_like=True, tag="progress", gc=False):
     """The value that the saga function passed to `sagas.progress`, as JSON."""
 
@@ -524,7 +530,7 @@ class LimitAwaited(msgspec.Struct, frozen=True, array_like=True, tag="limit", gc
 
     Attributes:
         limit: The name of a limit or of a setting. Empty if the call waits for another worker.
-            A wait for the rows of a commit has a phrase that names it; see `is_commit_wait`.
+            A wait for a commit or a thread has a phrase that names it; see `names_limit`.
         is_uncalled: No process has called the step, and the writer will record the end of the wait
             before it does. A takeover voids this, since releases up to 0.4.0 ignore it.
     """
@@ -533,6 +539,15 @@ class LimitAwaited(msgspec.Struct, frozen=True, array_like=True, tag="limit", gc
     limit: str
     has_ended: bool = False
     is_uncalled: bool = False
+
+
+THREAD_WAIT = "a thread that is still running"
+"""The `LimitAwaited.limit` of a wait for a thread that a timeout or cancellation cannot stop."""
+
+
+def names_limit(limit: str) -> bool:
+    """Return whether `LimitAwaited.limit` is the name of a limit or setting, and not a phrase."""
+    return bool(limit) and limit != THREAD_WAIT and not is_commit_wait(limit)
 
 
 def is_commit_wait(limit: str) -> bool:
@@ -607,6 +622,7 @@ OptionalEvent = (
     | EventSent
     | EventRejected
     | EventValidated
+    | CleanupSkipped
     | ProgressReported
     | SagaIdle
     | StepMarked

@@ -108,6 +108,7 @@ from .model import (
     CancellationRaised,
     CancelRequested,
     ChildLinked,
+    CleanupSkipped,
     CompensationCause,
     CompensationEnded,
     CompensationSkipped,
@@ -223,6 +224,8 @@ class SagaStateMachine:
         self._member = member
         self._timeout = timeout
         self._assign_key = assign_key
+        self.cancel_function: Callable[[], Sequence[str]] = tuple
+        """Cancels the saga function, and returns the names of the steps that it then calls."""
         self._deadline_ms: int | None = None
         """None if there is no deadline, or the journal already says that it has passed."""
         self._deadline_fired = False
@@ -387,6 +390,7 @@ class SagaStateMachine:
             self.journal_state.apply(recorded, durable=True)
         self._history.clear()
         self.phase = SagaPhase.BACKWARD
+        self._record_skipped_cleanup()
         self._advance()
 
     def _read_times(self, entry: JournalEntry) -> None:
@@ -1197,6 +1201,12 @@ class SagaStateMachine:
         while self._history:  # what operators wrote after the cause, while the saga had no owner
             self.journal_state.apply(self._history.popleft(), durable=True)
         self._ready.clear()
+        self._record_skipped_cleanup()
+
+    def _record_skipped_cleanup(self) -> None:
+        for name in self.cancel_function():
+            if name not in self.journal_state.skipped_cleanup:
+                self._record(CleanupSkipped(name))
 
     def _park(self, reason: str) -> None:
         self._history.clear()
@@ -1375,7 +1385,7 @@ class SagaStateMachine:
                     return SagaFinished(SagaState.FAILED_TO_COMPENSATE, b"", cause, skipped)
                 return SagaFinished(SagaState.COMPLETED, self._outcome.value)
         elif self.phase is SagaPhase.BACKWARD and self.journal_state.is_undone:
-            skipped = (*self.journal_state.skipped, *self.journal_state.children.skipped)
+            skipped = tuple(self.journal_state.list_skipped())
             skipped += list_kept_effects(self.journal_state)
             state = SagaState.FAILED_TO_COMPENSATE if skipped else SagaState.COMPENSATED
             return SagaFinished(state, cause=self.journal_state.cause, skipped=skipped)

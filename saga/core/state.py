@@ -30,6 +30,7 @@ from .model import (
     ChildEnded,
     ChildLinked,
     ChildRecord,
+    CleanupSkipped,
     CompensationCause,
     CompensationEnded,
     CompensationSkipped,
@@ -69,6 +70,11 @@ from .model import (
 )
 from .tracebacks import TracebackIndex
 
+SKIPPED_CLEANUP_REASON = (
+    "a cancelled saga runs no step in `finally` or `except`, so do its work by hand, and move it "
+    "into a compensation"
+)
+
 ChildKey = tuple[StepId, str]
 """Identifies a child within its parent: the step that started it, and its saga id."""
 
@@ -88,6 +94,8 @@ class SagaJournalState:
         self.cause: CompensationCause | None = None
         """The reason for compensation; None while the saga runs forward."""
         self.skipped: list[CompensationSkipped] = []
+        self.skipped_cleanup: list[str] = []
+        """The names of the steps that the function called after its cancellation."""
         self.parked = ""
         """The reason why the saga function is parked; empty if it is not."""
         self.cancel_request: CancelRequested | None = None
@@ -177,6 +185,14 @@ class SagaJournalState:
     def is_undone(self) -> bool:
         """True if no step remains to be undone."""
         return not self._not_undone
+
+    def list_skipped(self) -> list[CompensationSkipped]:
+        """Return the work that is missing from the saga's compensation."""
+        cleanup = (
+            CompensationSkipped(StepId(name), "the cancellation", SKIPPED_CLEANUP_REASON)
+            for name in self.skipped_cleanup
+        )
+        return [*self.skipped, *self.children.skipped, *cleanup]
 
     def take_compensable(self) -> list[StepState]:
         """Return, once each, the successful steps whose compensation may start now.
@@ -276,6 +292,8 @@ class SagaJournalState:
                 self._apply_validation(event)
             case ResultSchemaRecorded(name, schema):
                 self.result_schemas[name] = schema
+            case CleanupSkipped(name):
+                self.skipped_cleanup.append(name)
             case ProgressReported(value):
                 self.progress = value
             case SagaIdle():

@@ -12,7 +12,7 @@ from enum import StrEnum
 import msgspec
 
 from .failing import FailingOperation
-from .model import OperationKind, SagaState, is_commit_wait
+from .model import OperationKind, SagaState, names_limit
 from .timeline import DeliveryState, Timeline
 
 UNOWNED_AFTER_MS = 60_000
@@ -183,4 +183,4 @@ def _wakeup_ms(timeline: Timeline) -> int | None:
 
 def _awaits_limit(timeline: Timeline) -> bool:
     limits = ((step.compensation or step).awaited_limit for step in timeline.steps)
-    return any(limit and not is_commit_wait(limit) for limit in limits)
+    return any(map(names_limit, limits))

@@ -23,9 +23,10 @@ from syncpoint.coordinator.passwords import SecretMasker, mask_by_schema
 from syncpoint.coordinator.values.stored import SECRET, learn_secrets, to_plain
 
 from ..serialization.exceptions import format_declared_error
-from .failing import FailingOperation, FailureKind, find_undoing_failure
+from .failing import THREAD_STILL_RUNNING, FailingOperation, FailureKind, find_undoing_failure
 from .model import (
     MARKED_AS_FAILED,
+    THREAD_WAIT,
     UNLOADED,
     AttemptFailed,
     CancelRequested,
@@ -57,7 +58,7 @@ from .model import (
     StepOutcome,
     StepResult,
     StepStarted,
-    is_commit_wait,
+    names_limit,
 )
 from .state import SagaJournalState, StepState
 
@@ -256,6 +257,8 @@ class Timeline(msgspec.Struct):
     """If it is enqueued and no worker has picked it up, the time from which one may."""
     undone_by: FailureKind | None = None
     """The class of `cause` and, if it is a step's undeclared error, that step."""
+    skipped_cleanup: list[str] = msgspec.field(default_factory=list)
+    """The steps that were not run because the function called them after its cancellation."""
 
     def needs_owner(self, now_ms: int) -> bool:
         """Return False if it is enqueued, or unloaded and not yet due."""
@@ -265,22 +268,15 @@ class Timeline(msgspec.Struct):
 
     @property
     def retrying(self) -> list[FailingOperation]:
-        """The operations that have failed and have not ended."""
+        """The operations that have not ended, and have failed or wait for a thread."""
         if self.ended_ms is not None or self.failing_operations is not None:
             return [] if self.ended_ms is not None else self.failing_operations or []
         return [
-            FailingOperation(
-                step.step,
-                step.name,
-                operation,
-                len(work.failures),
-                work.failures[-1].error,
-                work.failures[0].at_ms,
-                work.failures[-1].at_ms,
-            )
+            _to_failing_operation(step, operation, work)
             for step in self.steps
             for operation, work in (("step", step), ("compensation", step.compensation))
-            if work is not None and work.failures and work.ended_ms is None
+            if work is not None and work.ended_ms is None
+            if work.failures or work.awaited_limit == THREAD_WAIT
         ]
 
     def doing(self) -> list[str]:
@@ -290,10 +286,10 @@ class Timeline(msgspec.Struct):
             for label, work in ((step.name, step), (f"undo {step.name}", step.compensation)):
                 if work is not None and work.ended_ms is None:
                     failures = len(work.failures)
-                    if is_commit_wait(work.awaited_limit):
-                        label += f" waits for {work.awaited_limit}"
-                    elif work.awaited_limit:
+                    if names_limit(work.awaited_limit):
                         label += f" waits for limit {work.awaited_limit}"
+                    elif work.awaited_limit:
+                        label += f" waits for {work.awaited_limit}"
                     activities.append(f"{label}, failed {failures} times" if failures else label)
         activities += [f"waits for child saga {saga}" for saga in self.awaited_children]
         until = "" if self.until_ms is None else f" until {_format_time(self.until_ms)}"
@@ -304,6 +300,13 @@ class Timeline(msgspec.Struct):
         elif until:
             activities.append(f"sleeps{until}")
         return activities
+
+
+def _to_failing_operation(step: StepLine, operation: str, work: Work) -> FailingOperation:
+    times = [failure.at_ms for failure in work.failures] or [work.began_ms]
+    error = THREAD_STILL_RUNNING if work.awaited_limit == THREAD_WAIT else work.failures[-1].error
+    attempts = len(work.failures)
+    return FailingOperation(step.step, step.name, operation, attempts, error, times[0], times[-1])
 
 
 def _format_time(at_ms: int) -> str:
@@ -443,6 +446,7 @@ class _TimelineBuilder:
         timeline = self.timeline
         state = self.state
         timeline.state = state.state
+        timeline.skipped_cleanup = state.skipped_cleanup
         timeline.steps = list(self._steps.values())
         for work in self._queued.values():
             if work.ended_ms is not None or state.parked:

@@ -125,6 +125,7 @@ class FunctionRunner(DeterministicLoop):
         self._random: Random | None = None
         self._has_warned = False
         self._is_cancelled = False
+        self._skipped_steps: list[str] = []
         self._newer_code_error: RecordedByNewerCode | None = None
         self._unrecorded_use = ""
         """Describes the first use of a part of a declared error that the journal lacks."""
@@ -187,14 +188,15 @@ class FunctionRunner(DeterministicLoop):
             self.prioritize_last_ready()
         return self._activate()
 
-    def cancel(self) -> None:
-        """Cancel all tasks of a cancelled saga, and report the steps that their cleanup calls."""
+    def cancel(self) -> list[str]:
+        """Cancel all tasks of a cancelled saga, and return the steps that their cleanup calls."""
         self.is_dropped = self._is_cancelled = True
         for task in self._tasks:
             task.cancel()
         with suppress(ConfigurationError, SystemExit):
             self.run_without_waiting()
         self.drop()
+        return self._skipped_steps
 
     def drop(self) -> None:
         """Abandon the execution. This happens automatically once the outcome is known."""
@@ -289,20 +291,7 @@ class FunctionRunner(DeterministicLoop):
                 "cannot run it: make one `Sagas(coordinator)`, and import it everywhere"
             )
         if self._is_cancelled:
-            message = (
-                "{function} called step {step} in `finally` or `except` after the saga was "
-                "cancelled. The step was not run: move that work into the compensation of an "
-                "earlier step"
-            )
-            log_saga(
-                logging.ERROR,
-                "step-rejected",
-                self.saga_id,
-                self._run_id,
-                message,
-                function=self.saga_function,
-                step=step.name,
-            )
+            self._skipped_steps.append(step.name)
             self._check_not_dropped()
         await self.raise_deferred_cancellation()
         call = f"{step.name}:{digest}"

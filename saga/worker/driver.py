@@ -95,7 +95,7 @@ from ..core.model import (
     WriterToken,
 )
 from ..core.park_advice import FUNCTION_FIXES
-from ..core.protocol import SagaPhase, SagaStateMachine
+from ..core.protocol import SagaStateMachine
 from ..definition.saga import SagaDefinition
 from ..journal import codec
 from ..journal.relatives import get_parent_link
@@ -104,6 +104,7 @@ from ..log_records import log_saga
 from ..replay.context_variables import SagaContext
 from ..replay.runner import to_step_failure
 from ..serialization.values import RecordedByNewerCode
+from .cancellation_replay import cancel_function, find_entries_to_replay
 from .child_sagas.children import ChildSupervisor
 from .clock import CancellableTimer
 from .concurrency.admission import Admission
@@ -114,6 +115,7 @@ from .steps.executor import StepUnavailable
 from .steps.held_entry import HeldEntry, choose_early_call
 from .steps.older_readers import OldReaderGuardWriter
 from .steps.step_keys import StepKeys
+from .thread_waits import watch_stopped_call
 
 if TYPE_CHECKING:
     from .engine import SagaEngine
@@ -150,7 +152,7 @@ class SagaDriver:
         self.starting_commit = body.after
         """The transaction that started the saga, until its rows are known to be visible."""
         self.token = WriterToken(secrets.token_hex(8))
-        started_ms = max(id_time_ms(TransactionId(run)), body.at_ms)
+        self._started_ms = started_ms = max(id_time_ms(TransactionId(run)), body.at_ms)
         self.keys = StepKeys(run, body, saga, host.registry, host.transactions)
         self.machine = SagaStateMachine(
             self.token, host.transactions.member, started_ms, saga.timeout, self.keys.assign
@@ -322,6 +324,10 @@ class SagaDriver:
             self._released_steps = self._host.fitness.find_released_steps(entries)
         self._function = EvictableFunction(
             self._saga, arguments, self.run, self._host.threads, self._context, self.saga_id
+        )
+        earlier = find_entries_to_replay(entries) if entries else ()
+        self.machine.cancel_function = partial(
+            cancel_function, self._function, earlier, self._started_ms
         )
         is_loaded = self._start_record is None
         may_pass = self.ahead_ms or self.run in self._host.queue.passing
@@ -505,8 +511,6 @@ class SagaDriver:
                     break
                 for action in self.machine.step(self._events.popleft()):
                     self._perform(action)
-                if self._function is not None and self.machine.phase is SagaPhase.BACKWARD:
-                    self._function.cancel()
         except Exception as error:
             self._handle_error(error)
         finally:
@@ -569,7 +573,8 @@ class SagaDriver:
 
     def _cancel_call(self, step: StepId, *, force: bool = False) -> None:
         call, task = self._calls[step]
-        self._host.executor.stop(task, force=force)
+        if not self._host.executor.stop(task, force=force):
+            watch_stopped_call(self._host, self, call, task)
         if getcoroutinestate(cast(Any, task.get_coro())) == CORO_CREATED:
             # The task will never run, so it cannot report its own cancellation.
             del self._calls[step]

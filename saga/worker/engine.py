@@ -64,6 +64,7 @@ from .locks import release_ended_saga_locks
 from .polling import EVENT_POLL_INTERVAL, next_poll_delay, run_in_batches
 from .row_waits import RowWaits
 from .stats import SagaCensusJob
+from .steps.attempt_threads import has_jobs
 from .steps.executor import StepExecutor, logger
 
 START_CONCURRENCY = 256
@@ -396,6 +397,7 @@ class SagaEngine:
             seconds >= UNLOAD_AFTER + UNLOAD_AFTER_PER_ENTRY * driver.machine.next_entry
             and driver.machine.idle_until_ms > self.clock.now_ms() + MIN_UNLOADED_MS
             and driver.run not in self.waiters
+            and not has_jobs(driver.run)  # another process would not wait for its threads
             and not (driver.is_stopped or driver.is_busy(()))
         )
 

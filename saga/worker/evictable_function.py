@@ -11,7 +11,6 @@ import asyncio
 import atexit
 import os
 from collections.abc import Callable
-from contextlib import suppress
 from contextvars import Context
 from functools import cache
 
@@ -115,11 +114,17 @@ class EvictableFunction:
         if runner is not None and runner.outcome is None:
             Context().run(runner.drop)
 
-    def cancel(self) -> None:
-        """End the execution, if there is one, because the saga is being compensated."""
-        if self._history:
-            with suppress(TransactionError, ResourceExhausted):
-                Context().run(self._load().cancel)
+    def cancel(self) -> list[str]:
+        """End the execution of a saga that is compensated, and return the steps that this skips.
+
+        Raises:
+            ResourceExhausted: The function was evicted, and cannot be replayed now.
+        """
+        try:
+            return Context().run(self._load().cancel) if self._history else []
+        except TransactionError:  # compensation must also work if the function does not replay
+            return []
+        finally:
             self.drop()
 
     def drop(self) -> None:

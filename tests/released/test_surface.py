@@ -38,6 +38,7 @@ BREAKS = (
     " remote-call-changed is gone",
     " remote-key-repeated is gone",
     " saga-not-rolled-back is gone",
+    " step-rejected is gone",
     " task-still-running is gone",
     " write-rolled-back is gone",
 )

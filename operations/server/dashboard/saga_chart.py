@@ -11,7 +11,7 @@ from math import log2
 import msgspec
 
 from syncpoint.coordinator.time_format import format_clock, format_span
-from syncpoint.saga.core.model import LOCK_STEP, is_commit_wait
+from syncpoint.saga.core.model import LOCK_STEP, names_limit
 from syncpoint.saga.core.timeline import (
     EventLine,
     Said,
@@ -147,7 +147,7 @@ def _iter_rows(timeline: Timeline) -> Iterator[Row]:
             yield Row("undo", label, work.began_ms, work.ended_ms, work, step.step, step)
     for index, wait in enumerate(timeline.waits):
         verbs = _WAIT_LABELS[wait.kind]
-        if wait.kind == WaitKind.LIMIT and is_commit_wait(wait.name):
+        if wait.kind == WaitKind.LIMIT and not names_limit(wait.name):
             verbs = "waits for", "waited for"
         label = f"{verbs[wait.ended_ms is not None]} {wait.name}".strip()
         kind = "takeover" if wait.kind == WaitKind.TAKEOVER else "wait"

@@ -3,10 +3,11 @@
 `driver` passes calls through this *admission*, so that they respect retry delays and concurrency
 limits.
 
-A call waits for the rows of the commit that started its saga, its backoff, its limit, the worker's
-capacity, a thread and a transaction slot, in that order, and can be cancelled throughout. A call
-that gets them without a wait just begins. One that has to wait tells the state machine, which
-treats it as not made, and begins only when the state machine agrees.
+A call waits for the rows of the commit that started its saga, its backoff, the threads of its
+step's earlier attempts, its limit, the worker's capacity, a thread and a transaction slot, in that
+order, and can be cancelled throughout. A call that gets them without a wait just begins. One that
+has to wait tells the state machine, which treats it as not made, and begins only when the state
+machine agrees.
 
 A long wait is recorded, so that operators and later owners know about it. Its end is then durable
 before the call begins.
@@ -17,6 +18,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -26,9 +28,11 @@ from syncpoint.coordinator.runtime.scheduling import get_deadline_timer
 from syncpoint.coordinator.runtime.workloads import background_workload
 
 from ...core.events import CallAdmitted, CallStep, CallWaiting
-from ...core.model import CHILD_STEP_PREFIX, LOCK_STEP, OperationKind
+from ...core.model import CHILD_STEP_PREFIX, LOCK_STEP, THREAD_WAIT, OperationKind
 from ...definition.options import Limit
 from ..row_waits import NOTE_INTERVAL, noting
+from ..steps.attempt_threads import find_job
+from ..thread_waits import record_wait, wait_for_threads
 from .limits import LimitQueue
 from .thread_pool import StepThread
 
@@ -84,6 +88,10 @@ class Admission:
             await self._wait_for_rows(self._driver.starting_commit)
         if backoff is not None and not self._is_urgent:
             await self._back_off(backoff)
+        if find_job(self._driver.run, self.call.started.step) is not None:
+            self._report()
+            note = partial(self._report, THREAD_WAIT)
+            await wait_for_threads(self._host, self._driver, self.call, note)
         rate = None
         if limit is not None:
             queue = self._host.executor.limiter.get_queue(limit, key)
@@ -120,6 +128,11 @@ class Admission:
             self.thread.dismiss()
         elif self._release_permit is not None:
             self._release_permit()
+
+    async def wait_for_own_threads(self) -> None:
+        """Wait for the threads that the call has left behind."""
+        note = partial(record_wait, self._driver, self.call)
+        await wait_for_threads(self._host, self._driver, self.call, note)
 
     def take_slot(self) -> ConcurrencySlot | None:
         """Pass the reserved slot, if any, to the call's transaction, which must release it."""

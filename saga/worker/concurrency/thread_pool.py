@@ -22,6 +22,7 @@ import sys
 import threading
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
+from concurrent.futures import Future
 from contextlib import asynccontextmanager, suppress
 from contextvars import copy_context
 from functools import partial
@@ -238,6 +239,8 @@ class StepThread:
         """The loop time at which its step times out."""
         self.on_exit: Callable[[], None] | None = None
         """Called on the loop when the thread ends, which may be long after a timeout."""
+        self.job: Future[None] | None = None
+        """Set by `call`, and done once the function has returned, even if the loop has closed."""
         self._has_ended = False
         self._waits = 0
         self._jobs: queue.SimpleQueue[Callable[[], object]] = queue.SimpleQueue()
@@ -253,6 +256,7 @@ class StepThread:
         """
         future: asyncio.Future[Callable[[], _T]] = self._loop.create_future()
         context = copy_context()
+        job = self.job = Future()
 
         def end(outcome: Callable[[], _T]) -> None:
             if not future.done():
@@ -263,6 +267,7 @@ class StepThread:
                 outcome: Callable[[], _T] = partial(_return, context.run(function))
             except BaseException as error:
                 outcome = partial(_raise, error)
+            job.set_result(None)
             close_connections()
             self._call_on_loop(end, outcome)
 

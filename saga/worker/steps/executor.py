@@ -78,6 +78,7 @@ from ..concurrency.admission import Admission
 from ..concurrency.limits import StepLimiter, derive_key
 from ..concurrency.thread_pool import StepThread
 from ..ownership import BLOCKING_FIX, MAX_STALLED_CALLS, list_claimants
+from .attempt_threads import AttemptThreads, find_job, watch_loop
 from .commit_watch import CommitWatch, RowWait
 from .failure_rules import FailedAttempt, classify_failure, has_attempt_limit
 from .held_entry import HeldEntry
@@ -132,6 +133,7 @@ class StepExecutor:
         self._stalls = StallMonitor(
             coordinator._require_engine().loop, coordinator.settings.failure_detection_timeout
         )
+        watch_loop(self._engine.loop)
         self._in_threads: set[asyncio.Task[Any] | None] = set()
         self.backoffs: set[asyncio.Task[Any]] = set()
         self.running: set[Admission] = set()
@@ -175,13 +177,22 @@ class StepExecutor:
                 context.held_entry = held_entry
                 if call.attempt is not None:
                     watch = CommitWatch(self._host, context, wait_for_rows)
-                completion = await self._attempt(run, admission, step, context, refusal)
+                threads = AttemptThreads(run, call.started.step)
+                try:
+                    completion = await self._attempt(run, admission, step, context, refusal)
+                finally:
+                    threads.close(admission.thread, has_returned=context.has_returned)
             finally:
                 self.running.discard(admission)
                 admission.release()
             # After the release and outside the timeout. A failed attempt waits in its fence.
             match completion:
                 case CallCompleted(outcome=StepResult()) if watch and await watch.wait():
+                    return replace(completion, clock_ms=self.clock.now_ms())
+                case CallCompleted() if find_job(run, call.started.step) and _claims_no_effect(
+                    call, completion
+                ):
+                    await admission.wait_for_own_threads()
                     return replace(completion, clock_ms=self.clock.now_ms())
             return completion
         finally:
@@ -394,14 +405,16 @@ class StepExecutor:
         extensions = reversed(self._coordinator._extensions)
         return next((item for item in extensions if isinstance(item, RetryObserver)), None)
 
-    def stop(self, task: asyncio.Task[None], *, force: bool = False) -> None:
-        """Cancel the task of a call, unless it is a plain step running in a thread.
+    def stop(self, task: asyncio.Task[None], *, force: bool = False) -> bool:
+        """Cancel the task of a call, or return False if it is a plain step running in a thread.
 
-        A thread cannot be stopped, so it is awaited: work that it did after its compensation would
-        remain. `force` ends that wait, for an operator who has stated the outcome.
+        A thread cannot be stopped, so it is awaited, and its compensation gets its result. `force`
+        ends that wait, for an operator who has stated the outcome.
         """
-        if force or task not in self._in_threads:
+        can_stop = force or task not in self._in_threads
+        if can_stop:
             task.cancel()
+        return can_stop
 
     async def fence(self, run: RunId, action: FenceStep, wait_for_rows: RowWait) -> bytes | None:
         """Fence an operation; return the result of the call that took effect, or None if none will.
@@ -620,6 +633,15 @@ class RetryObserver(ABC):
     @abstractmethod
     def on_function_parked(self, name: str, error: BaseException) -> None:
         """Handle a configuration error in the saga function `name`, which has parked its saga."""
+
+
+def _claims_no_effect(call: CallStep, completion: CallCompleted) -> bool:
+    """Return whether an outcome says that no effect of a plain step remains, so no call follows."""
+    kind = call.started.kind
+    if kind.harmless or kind.mode is not StepMode.PLAIN:
+        return False
+    final = DeclaredError if call.operation is OperationKind.STEP else StepResult
+    return isinstance(completion.outcome, final)
 
 
 def _may_have_failed_to_connect(

@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import pytest
 
-from syncpoint import Coordinator, SagaCompensated, Sagas
+from syncpoint import CompensationFailed, Coordinator, Sagas
 from syncpoint.testing import QUICK, assert_replays
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
@@ -202,15 +202,11 @@ async def clean_up_in_new_version(shop):
             await shop.look_up()
 
 
-def rejections(caplog):
-    return [record for record in caplog.records if "step was not run" in record.getMessage()]
-
-
 @pytest.mark.parametrize("is_evicted", [False, True])
 @pytest.mark.parametrize(
     "body", [clean_up_in_finally, clean_up_in_except, clean_up_after_sleep, clean_up_in_new_version]
 )
-async def test_cleanup_step_of_cancelled_saga_is_rejected(body, is_evicted, caplog):
+async def test_cleanup_step_of_cancelled_saga_is_named_as_skipped(body, is_evicted):
     shop = SagaBodyRunner(body)
     async with shop.coordinator:
         handle = await shop.order.start()
@@ -218,15 +214,6 @@ async def test_cleanup_step_of_cancelled_saga_is_rejected(body, is_evicted, capl
             (driver,) = shop.sagas._runtime.engine().drivers.values()
             driver._function.evict()
         await handle.cancel("not needed")
-        with pytest.raises(SagaCompensated):
+        with pytest.raises(CompensationFailed, match="look_up was skipped by the cancellation"):
             await handle.result()
-    (record,) = rejections(caplog)
-    assert record.levelname == "ERROR" and shop.calls == []
-    assert "step look_up" in record.getMessage() and "compensation" in record.getMessage()
-
-
-async def test_cleanup_step_is_not_reported_at_shutdown(caplog):
-    shop = SagaBodyRunner(clean_up_in_finally)
-    async with shop.coordinator:
-        await shop.order.start()
-    assert rejections(caplog) == []
+    assert shop.calls == []

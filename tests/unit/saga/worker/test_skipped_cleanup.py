@@ -1,0 +1,143 @@
+"""A saga whose cancellation skips a step in `finally` does not end as compensated."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+
+import pytest
+
+from syncpoint import CompensationFailed, Coordinator, SagaCompensated, Sagas, SagaState
+from syncpoint.testing import QUICK
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
+
+pytestmark = virtual_clock
+
+SKIPPED = "clean_up was skipped by the cancellation: .* move it into a compensation"
+
+
+class Shop:
+    """One process. Its saga `order` reserves, and waits inside `try` as `kind` says."""
+
+    def __init__(self, log, kind="async", *, timeout=None, run=True):
+        self.coordinator = Coordinator(log, cluster="shop", settings=QUICK)
+        self.sagas = sagas = Sagas(self.coordinator, service="shop", run=run)
+        self.calls = []
+        self.can_release = asyncio.Event()
+        self.can_release.set()
+
+        @sagas.step
+        async def reserve() -> None:
+            self.calls.append("reserve")
+
+        @reserve.compensation
+        async def release(result: object) -> None:
+            self.calls.append("release")
+            await self.can_release.wait()
+
+        @sagas.step(harmless=True)
+        async def clean_up() -> None:
+            self.calls.append("clean_up")
+
+        @sagas.step(pivot=True, limit=sagas.limit("bank", per_second=0.001))
+        async def charge() -> None:
+            pass
+
+        def sync_order() -> None:
+            reserve()
+            try:
+                sagas.blocking.event("approved")
+            finally:
+                clean_up()
+
+        async def async_order() -> None:
+            await reserve()
+            try:
+                await (charge() if kind == "pivot" else sagas.event("approved"))
+            finally:
+                if kind != "no step":
+                    await clean_up()
+
+        self.order = sagas.saga(timeout=timeout)(sync_order if kind == "sync" else async_order)
+
+    async def start(self):
+        start = self.order.with_id("order").start
+        if self.order.__name__ == "sync_order":
+            await asyncio.to_thread(start)
+        else:
+            await start()
+        handle = self.sagas.handle("order")
+
+        async def is_waiting():
+            return "waits for" in str(await handle.doing())
+
+        await until(is_waiting)
+        return handle
+
+
+@pytest.fixture
+def log():
+    return f"memory:{secrets.token_hex(8)}"
+
+
+@pytest.mark.parametrize("kind", ["async", "sync"])
+async def test_cancelled_saga_compensates_and_names_skipped_step(log, kind):
+    shop = Shop(log, kind)
+    async with shop.coordinator:
+        handle = await shop.start()
+        await handle.cancel("not needed")
+        with pytest.raises(CompensationFailed, match=SKIPPED):
+            await handle.result()
+        assert await handle.status() is SagaState.FAILED_TO_COMPENSATE
+    assert shop.calls == ["reserve", "release"]
+
+
+async def test_timed_out_saga_names_skipped_step(log):
+    shop = Shop(log, timeout=5)
+    async with shop.coordinator:
+        with pytest.raises(CompensationFailed, match=SKIPPED):
+            await shop.order()
+
+
+async def test_finally_without_step_is_compensated(log):
+    shop = Shop(log, "no step", timeout=5)
+    async with shop.coordinator:
+        with pytest.raises(SagaCompensated):
+            await shop.order()
+
+
+@pytest.mark.parametrize("kind", ["async", "sync", "pivot"])
+async def test_saga_cancelled_without_worker_names_skipped_step(log, kind):
+    first, operator, second = Shop(log, kind), Shop(log, kind, run=False), Shop(log, kind)
+    async with first.coordinator:
+        if kind == "pivot":
+            await first.order()  # uses up the limit
+        await first.start()
+    async with operator.coordinator:
+        await operator.sagas.handle("order").cancel("not needed")
+    async with second.coordinator:
+        with pytest.raises(CompensationFailed, match=SKIPPED):
+            await second.sagas.handle("order").result()
+    assert second.calls == ["release"]
+
+
+async def test_skipped_step_survives_a_takeover_during_compensation(log):
+    first, second = Shop(log), Shop(log)
+    first.can_release.clear()
+    async with first.coordinator:
+        await (await first.start()).cancel("not needed")
+        await until(lambda: "release" in first.calls)
+    async with second.coordinator:
+        with pytest.raises(CompensationFailed, match=SKIPPED):
+            await second.sagas.handle("order").result()
+
+
+async def test_shutdown_skips_no_step(log):
+    first, second = Shop(log), Shop(log)
+    async with first.coordinator:
+        await first.start()
+    async with second.coordinator:
+        await second.sagas.send("order", "approved")
+        await second.sagas.handle("order").result()
+    assert second.calls == ["clean_up"]
