@@ -75,6 +75,7 @@ from ..serialization.exceptions import (
 )
 from ..serialization.signature import RecordedFunction, UndeclaredErrors
 from ..serialization.tracebacks import CapturedTraceback, capture_traceback
+from ..serialization.unrecorded import explain_type_error
 from ..serialization.values import RecordedByNewerCode
 from . import io_detection
 from .context_variables import ContextVariables, SagaContext
@@ -268,6 +269,7 @@ class FunctionRunner(DeterministicLoop):
 
     def _to_outcome(self, error: BaseException) -> FunctionRaised:
         """Classify the exception that ended the function, and capture its traceback."""
+        self._report_unrecorded(explain_type_error(unwrap_group(error)))
         place = format_user_locations(error, self._saga.function.__module__ or "")
         fields = {"error": type(error).__name__, "place": place}
         message = "its function raised {error} at {place}"

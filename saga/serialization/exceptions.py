@@ -113,7 +113,12 @@ def to_payload(error: Exception, max_bytes: int) -> ExceptionPayload:
     attributes = list_attributes(error)
     args = {str(index): value for index, value in enumerate(error.args)}
     values = {**args, **attributes}
-    parts = {key: _to_part(error, key, values[key], annotations.get(key)) for key in values}
+    parts: dict[str, _Part] = {}
+    for key, value in values.items():
+        try:
+            parts[key] = _to_part(error, key, value, annotations.get(key))
+        except Exception:  # even `isinstance` runs the code of a lazy object
+            parts[key] = _Part(_to_json(f"<{type(value).__name__}>"), _TEXT_ONLY)
 
     def assemble() -> ExceptionPayload:
         return ExceptionPayload(
@@ -156,6 +161,7 @@ def from_payload(
         kind,
         lambda reader: [read(reader, str(index), data) for index, data in enumerate(payload.args)],
         lambda reader: {name: read(reader, name, data) for name, data in payload.fields.items()},
+        can_skip_new=bool(payload.qualified),  # an earlier release delivered `StepFailed`
     )
 
 

@@ -57,7 +57,7 @@ def read_validation_error(cls: Any, snapshot: Snapshot, report: UseReporter | No
 
 def _to_line(cls: Any, recorded: dict[str, Any]) -> dict[str, Any]:
     line = {**recorded, "loc": tuple(part for (part,) in recorded["loc"])}
-    message = repr(line["msg"]) if type(line["msg"]) is UnrecordedValue else line["msg"]
+    message = str(line["msg"])
     with suppress(KeyError, TypeError):  # the type is not one of pydantic's own
         if cls.from_exception_data("", [line]).errors()[0]["msg"] == message:
             return line

@@ -29,7 +29,7 @@ from .snapshots import (
     StringSnapshot,
     TextSnapshot,
 )
-from .unrecorded import UnrecordedValue, UseReporter
+from .unrecorded import UnrecordedValue, UseReporter, create_placeholder_class
 
 _T = TypeVar("_T")
 _E = TypeVar("_E", bound=BaseException)
@@ -60,7 +60,7 @@ class SnapshotReader(msgspec.Struct, frozen=True):
             with suppress(Exception):  # a class is missing, or its code raises
                 return self._read(snapshot, path)
             text = f"<{path}>"
-        return UnrecordedValue(
+        return create_placeholder_class(path)(
             text, path, self.report, is_printable=self.is_printable, stored=snapshot
         )
 
@@ -69,12 +69,16 @@ class SnapshotReader(msgspec.Struct, frozen=True):
         cls: type[_E],
         read_args: Callable[[SnapshotReader], list[Any]],
         read_attributes: Callable[[SnapshotReader], dict[str, Any]],
+        *,
+        can_skip_new: bool = True,
     ) -> _E:
         """Create an exception without `__init__`, which may take other arguments than `args`."""
         args = read_args(SnapshotReader(self.report, self.annotated, (*self.errors, None), True))
         try:
             error = cls.__new__(cls, *args)
         except TypeError:
+            if not can_skip_new:
+                raise
             error = Exception.__new__(cls)  # type: ignore[type-var]
         reader = SnapshotReader(self.report, self.annotated, (*self.errors, error))
         for name, value in {"args": tuple(args), **read_attributes(reader)}.items():

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import inspect
 import math
+import operator
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from enum import Enum, Flag
@@ -86,7 +87,8 @@ class SnapshotWriter:
         if cls in (str, int, float, *SCALAR_TYPES.values()):
             return self._write_text(value, True) if is_named_secret else self._write_scalar(value)
         if issubclass(cls, Enum):
-            member = value.value if isinstance(value, Flag) else value.name
+            is_named = not isinstance(value, Flag) and value.name in cls.__members__
+            member = value.name if is_named else operator.index(value.value)
             return EnumSnapshot(self._write_name(cls), member)
         if issubclass(cls, type):
             return ClassSnapshot(self._write_name(value))

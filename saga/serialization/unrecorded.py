@@ -7,6 +7,7 @@ is enabled must not change the course of a saga.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Any, NoReturn, TypeAlias
 
@@ -30,7 +31,7 @@ _OPERATORS = (
 _SPECIAL_METHODS = (
     *("lt", "le", "gt", "ge", "len", "iter", "next", "reversed", "contains"),
     *("setitem", "delitem", "int", "float", "index", "round", "neg", "pos", "abs", "invert"),
-    *("bytes", "fspath", "enter", "exit", "aenter", "aexit", "aiter", "await"),
+    *("bytes", "buffer", "fspath", "enter", "exit", "aenter", "aexit", "aiter", "await"),
     *_OPERATORS,
     *(f"r{operator}" for operator in _OPERATORS),
 )
@@ -124,19 +125,34 @@ class UnrecordedValue:
         return answer
 
     def _reject(self, suffix: str = "") -> NoReturn:
-        reason = (
-            f"{self._path}{suffix} was used, but was not recorded with the declared error: it is "
-            "secret, too large, or of a class that is not annotated or not loaded. Read it in the "
-            "step, and raise an exception of your own with plain or annotated attributes"
-        )
+        reason = _explain_use(self._path + suffix)
         if self._report is not None:
             self._report(reason)
         raise ConfigurationError(reason)
 
 
+def create_placeholder_class(path: str) -> type[UnrecordedValue]:
+    """Return a class named after a value, for the `TypeError` of built-in code such as `re`."""
+    return type(f"<unrecorded {path}>", (UnrecordedValue,), {})
+
+
+def explain_type_error(error: BaseException) -> str:
+    """Return the reason to park a saga if built-in code has rejected a placeholder, or ""."""
+    match = re.search("<unrecorded ([^>]+)", str(error)) if type(error) is TypeError else None
+    return _explain_use(match[1]) if match else ""
+
+
 def get_stored_form(value: object) -> object:
     """Return the stored form from which a placeholder was made, or None."""
     return vars(value)["_stored"] if issubclass(type(value), UnrecordedValue) else None
+
+
+def _explain_use(path: str) -> str:
+    return (
+        f"{path} was used, but was not recorded with the declared error: it is secret, too large, "
+        "or of a class that is not annotated or not loaded. Read it in the step, and raise an "
+        "exception of your own with plain or annotated attributes"
+    )
 
 
 def _reject_use(self: UnrecordedValue, *args: object) -> NoReturn:

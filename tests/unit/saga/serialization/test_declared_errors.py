@@ -8,6 +8,7 @@ import io
 import json
 import logging
 import pickle
+import re
 import subprocess
 import sys
 import threading
@@ -26,9 +27,10 @@ import pytest
 import requests
 from aiohttp import web
 from aiohttp.test_utils import TestServer
+from django.utils.functional import SimpleLazyObject
 from pydantic_core import PydanticCustomError
 
-from syncpoint import ConfigurationError, SagaCompensated, TransactionError
+from syncpoint import ConfigurationError, SagaCompensated, StepFailed, TransactionError
 from syncpoint.saga.core.events import FunctionRaised, FunctionReturned
 from syncpoint.saga.core.model import DeclaredError
 from syncpoint.saga.serialization.exceptions import DeclaredErrorCodec
@@ -225,6 +227,7 @@ def test_secret_or_large_content_parks(body: Any, read: Callable[[Any], object],
     [
         *(Reason.FRAUD, Code.LIMIT, Level.HIGH, Access.READ | Access.WRITE, Order),
         *([Code.LIMIT], {"codes": (Reason.FRAUD, Decimal("0.5"))}, {Code.LIMIT: 1}, {Level.HIGH}),
+        (Reason.FRAUD, 2**70, 1.0),
     ],
     ids=repr,
 )
@@ -315,6 +318,60 @@ def test_use_of_unrecorded_value_parks_even_if_caught(use: str) -> None:
 def test_use_of_a_whole_partly_recorded_object_parks(use: str) -> None:
     with pytest.raises(TransactionError, match=r"Refused\.value\S* was used"):
         run_saga((Refused,), encode(Refused(value=Order("42", 5))), USES[use])
+
+
+def test_type_error_of_built_in_code_parks() -> None:
+    sagas = new_sagas()
+
+    @sagas.step(harmless=True, errors=(Refused,))
+    async def call() -> None: ...
+
+    @sagas.saga(undeclared_errors="compensate")
+    async def order() -> None:
+        try:
+            await call()
+        except Refused as error:
+            re.search("x", vars(error)["value"])
+
+    with pytest.raises(TransactionError, match=r"Refused\.value was used"):
+        ManualRun(sagas, order).declared("call", Refused(value="x" * MAX_VALUE_BYTES))
+
+
+def test_unrecorded_attribute_is_not_reported_as_absent() -> None:
+    error = Refused(value=threading.Lock())
+    assert_intact(error, lambda e: (hasattr(e, "value"), hasattr(e, "other"), e.value is None))
+
+
+def test_lazy_object_that_raises_is_not_recorded() -> None:
+    error = Refused(code=7, user=SimpleLazyObject(lambda: 1 / 0))
+    assert_intact(error, lambda e: e.code)
+
+
+def test_error_with_headers_is_masked_like_a_response() -> None:
+    body = {"code": "declined", "client_secret": SECRET}
+    error = Refused("no", headers={}, http_body=json.dumps(body), json_body=body)
+    assert_intact(error, lambda e: e.json_body["code"])
+    assert SECRET.encode() not in encode(error)
+    assert_intact(Refused(token=SECRET), lambda e: e.token)
+
+
+class Keyed(Exception):
+    def __new__(cls, message: str, key: str) -> Keyed:
+        return super().__new__(cls)
+
+    def __init__(self, message: str, key: str) -> None:
+        super().__init__(message)
+        self.key = key
+
+
+@pytest.mark.parametrize("cls", [Keyed, pydantic.ValidationError])
+def test_error_that_an_earlier_release_did_not_rebuild_replays_as_before(cls: Any) -> None:
+    data = json.dumps({"error": cls.__name__, "args": ["no"], "fields": {}}).encode()
+    assert get_caught_class((cls,), data) is StepFailed
+
+
+def test_error_with_its_own_constructor_is_rebuilt() -> None:
+    assert_intact(Keyed("no", "a"), lambda e: (str(e), e.key))
 
 
 def test_oversized_attribute_does_not_take_the_others_with_it() -> None:
