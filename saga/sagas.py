@@ -215,8 +215,8 @@ class Sagas(SagaExtension):
                 ran.
             barrier: The participant in whose database the step's work happens exactly once.
             errors: Exception types that guarantee the step had no effect. They propagate to the
-                saga function unchanged. An attribute that is not plain data needs an annotation in
-                the exception's `__init__`; otherwise only its text is recorded.
+                saga function unchanged. Plain data, enums, annotated attributes and the status of a
+                response are recorded; using a value that was not recorded parks the saga.
             attempts: Maximum number of attempts on any other exception. By default a step has one
                 attempt, and network errors are retried until it succeeds. If you give a number,
                 they count too. Not allowed for a retriable step or a plain pivot.
