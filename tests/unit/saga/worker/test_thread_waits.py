@@ -240,6 +240,7 @@ async def test_background_job_and_harmless_step_delay_no_compensation(hotel):
         with pytest.raises(SagaCompensated):
             await trip()
     assert "end" not in hotel.calls
+    hotel.proceed.set()
 
 
 @pytest.mark.parametrize("runner", [None, asyncio.to_thread], ids=["def", "to_thread"])
@@ -268,3 +269,4 @@ async def test_hung_thread_needs_attention_and_delays_no_other_saga(hotel, runne
         assert waiting.summary.endswith(f"waits for {THREAD_WAIT}")
         assert "waits for a thread of book" in caplog.text
     assert hotel.calls == ["begin"], "the shutdown did not wait"
+    hotel.proceed.set()  # asyncio joins its executor's threads when the loop closes
