@@ -32,6 +32,7 @@ from .core.events import (
     StartFunction,
 )
 from .core.model import JournalEntry, WriterToken
+from .core.park_advice import FUNCTION_RAISED
 from .core.protocol import RAISED_BEFORE_TIMER, SagaPhase, SagaStateMachine
 from .core.service import ServiceIdentity
 from .core.state import SagaJournalState
@@ -246,7 +247,8 @@ def _replay(
         function.drop()
     if parked or machine.phase is SagaPhase.PARKED:
         parked = parked or machine.journal_state.parked
-        return "fails" if parked.startswith(RAISED_BEFORE_TIMER) else "parked", parked
+        has_raised = parked.startswith((RAISED_BEFORE_TIMER, FUNCTION_RAISED))
+        return "fails" if has_raised else "parked", parked
     # After an event that no worker has delivered yet, an exception may be the intended result.
     if isinstance(function.outcome, FunctionRaised) and entries and not received_new_event:
         cause = function.outcome.cause

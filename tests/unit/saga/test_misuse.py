@@ -51,7 +51,7 @@ async def test_saga_function_gets_step_failed_instead_of_an_undeclared_exception
     coordinator = Coordinator("memory:", cluster="shop")
     sagas = Sagas(coordinator)
 
-    @sagas.step(harmless=True)
+    @sagas.step(harmless=True, exhausted="compensate")
     async def quote() -> None:
         raise ValueError("no price")
 
@@ -93,7 +93,7 @@ async def test_version_arguments_are_validated(shop: Shop, name: Any, newest: An
 
 
 async def test_infinite_sleep_is_allowed(shop: Shop) -> None:
-    @shop.sagas.saga
+    @shop.sagas.saga(errors=(ValueError,))
     async def wait(seconds: str) -> str:
         try:
             async with asyncio.timeout(0.01):

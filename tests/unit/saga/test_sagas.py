@@ -299,7 +299,7 @@ async def test_failed_compensation_is_reported(shop: Shop) -> None:
     async def cancel(booked: Unknown | None, name: str) -> None:
         raise OSError("the hotel does not answer")
 
-    @sagas.saga
+    @sagas.saga(errors=(ValueError,))
     async def travel(name: str) -> None:
         await book(name)
         raise ValueError("no visa")
@@ -307,7 +307,7 @@ async def test_failed_compensation_is_reported(shop: Shop) -> None:
     handle = await travel.start("ada")
     with pytest.raises(CompensationFailed, match="book is parked") as raised:
         await handle.result()
-    assert isinstance(raised.value.__cause__, StepFailed)
+    assert isinstance(raised.value.__cause__, ValueError)
     assert await handle.status() is SagaState.FAILED_TO_COMPENSATE
 
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from syncpoint import Coordinator, Sagas, TransactionAborted, Unknown
-from syncpoint.coordinator.errors import SagaCompensated, TransactionError
+from syncpoint.coordinator.errors import TransactionError
 from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.worker.discovery import takeover_rules
 from syncpoint.testing import QUICK, Memory
@@ -273,9 +273,9 @@ async def test_unawaited_call_in_step_fails_step(orders: Orders) -> None:
         return saga
 
     for step in (plain, ordinary, transactional):
-        with pytest.raises(SagaCompensated, match=r"NeverAwaited: .* without `await`"):
+        with pytest.raises(TransactionError, match=r"parked, .*NeverAwaited: .* without `await`"):
             await calls(step)("o1")
-    assert did == ["undone"]
+    assert did == []
     assert orders.stock.committed == {}
     with pytest.raises(TransactionError, match="parked, pivot would be retried indefinitely"):
         await calls(pivot)("o1")

@@ -80,10 +80,12 @@ def test_invalid_step_options_are_rejected(sagas: Sagas, options: dict[str, Any]
 def test_step_options_map_to_policy(sagas: Sagas) -> None:
     policy = sagas.step(barrier=Memory("db"), attempts=3, compensation_attempts=9)(reserve).policy
     assert (policy.mode, policy.resource) == (StepMode.BARRIER, "db")
-    assert (policy.attempts, policy.compensation_attempts, policy.compensatable) == (3, 9, False)
+    assert (policy.parks_after, policy.compensation_attempts, policy.compensatable) == (3, 9, False)
     assert sagas.step(retriable=True)(reserve).policy.attempts == 0
     assert sagas.step(pivot=True)(reserve).policy.attempts == 0
-    assert sagas.step(pivot=True, transactional=True, attempts=2)(reserve).policy.attempts == 2
+    assert sagas.step(pivot=True, transactional=True, attempts=2)(reserve).policy.parks_after == 2
+    compensating = sagas.step(attempts=3, exhausted="compensate")(reserve).policy
+    assert (compensating.attempts, compensating.parks_after, policy.attempts) == (3, 0, 0)
 
 
 async def no_annotation(order, count: int):  # type: ignore[no-untyped-def]

@@ -28,7 +28,7 @@ class Payments:
         self.sagas = sagas = Sagas(self.coordinator, service=service)
         self.charged: list[str] = []
 
-        @sagas.step(harmless=True)
+        @sagas.step(harmless=True, errors=(ValueError,))
         async def charge(order: str) -> int:
             self.charged.append(order)
             if order == "declined":

@@ -62,8 +62,17 @@ async def test_check_reports_a_function_that_raises_after_the_last_answer(deploy
     assert problem.kind == "fails" and "KeyError" in problem.reason
 
 
-async def test_check_accepts_an_exception_after_an_undelivered_event():
-    body = script(lambda deploy: deploy.event("rejected"), broken)
+async def give_up(deploy):
+    raise TimeoutError
+
+
+async def test_check_reports_a_function_that_would_compensate_after_the_last_answer(deploys):
+    (problem,) = (await check_replay(deploys.define(script("a", 5, give_up)).coordinator)).problems
+    assert problem.kind == "fails" and "TimeoutError" in problem.reason
+
+
+async def test_check_accepts_an_expected_exception_after_an_undelivered_event():
+    body = script(lambda deploy: deploy.event("rejected"), give_up)
     deploys = Deploys()
     await deploys.run(body)
     await deploys.send("rejected", after=1)

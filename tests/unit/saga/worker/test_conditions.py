@@ -371,7 +371,7 @@ def call_child(plan: int) -> Callable[[Sagas], Awaitable[object]]:
     ("name", "good", "bad", "reason"),
     [
         ("arguments", (call_child(1),), (call_child(2),), "earlier attempt of this step"),
-        ("typo", (do_nothing,), (do_nothing, NameError()), "waits for a timer.*NameError"),
+        ("typo", (do_nothing,), (do_nothing, NameError()), "the saga function raised NameError"),
         ("declared", (do_nothing,), (do_nothing, Declined()), "waits for a timer.*Declined"),
     ],
 )

@@ -37,7 +37,7 @@ async def test_base_exception_in_step_is_a_failure(shop: Shop) -> None:
     async def quote(name: str) -> int:
         return await ask_price(name)
 
-    with pytest.raises(SagaCompensated, match="nobody should ask"):
+    with pytest.raises(TransactionError, match=r"parked, .*nobody should ask"):
         await quote("ada")
 
 
@@ -56,7 +56,7 @@ async def test_compensation_waits_for_step_thread(shop: Shop, timeout: float | N
     def cancel(result: Unknown | None, name: str) -> None:
         did.append("undone")
 
-    @sagas.step(harmless=True)
+    @sagas.step(harmless=True, errors=(ValueError,))
     async def fail(name: str) -> None:
         raise ValueError("no seat")
 
@@ -246,7 +246,7 @@ class Unprintable(Exception):
 async def test_exception_without_text_is_an_ordinary_failure(shop: Shop, place: str) -> None:
     failures = [Unprintable()] if place == "compensation" else []
 
-    @shop.sagas.step(errors=(Unprintable,) if place == "declared" else (), attempts=1)
+    @shop.sagas.step(errors=(Unprintable,) if place == "declared" else (), exhausted="compensate")
     async def book() -> int:
         if place in ("step", "declared"):
             raise Unprintable(Unprintable())
@@ -257,7 +257,7 @@ async def test_exception_without_text_is_an_ordinary_failure(shop: Shop, place: 
         if failures:
             raise failures.pop()
 
-    @shop.sagas.saga
+    @shop.sagas.saga(undeclared_errors="compensate")
     async def trip() -> int:
         await book()
         if place == "result":
@@ -280,7 +280,7 @@ async def test_falsy_exception_is_an_ordinary_failure(shop: Shop, place: str) ->
         if place == "declared":
             raise Violations
 
-    @shop.sagas.saga
+    @shop.sagas.saga(undeclared_errors="compensate")
     async def trip() -> None:
         await validate()
         raise Violations

@@ -35,7 +35,7 @@ def define_saga(coordinator: Coordinator, seen: list[SagaLock]) -> Callable[...,
     async def change(lock: SagaLock) -> None:
         seen.append(lock)
 
-    @sagas.saga
+    @sagas.saga(errors=(ValueError,))
     async def change_order(seconds: float, fails: bool) -> None:
         lock = await sagas.lock(NAME)
         await change(lock)
@@ -110,7 +110,7 @@ async def test_parked_saga_keeps_lock() -> None:
     async def release(_: Unknown | None) -> None:
         raise RuntimeError("the warehouse is closed")
 
-    @sagas.saga
+    @sagas.saga(errors=(ValueError,))
     async def change_order() -> None:
         await sagas.lock(NAME)
         await reserve()

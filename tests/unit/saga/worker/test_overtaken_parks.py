@@ -50,7 +50,7 @@ class Shop:
         log = f"memory:{uuid.uuid4().hex}"
         self.worker = Coordinator(log, cluster="shop", settings=QUICK)
         self.web = Coordinator(log, cluster="shop", settings=QUICK)
-        self.sagas = sagas = Sagas(self.worker, service="shop", undeclared_errors="park")
+        self.sagas = sagas = Sagas(self.worker, service="shop")
         self.client = Sagas(self.web, service="shop", run=False)
         self.is_reserved = False
         self.may_retract = asyncio.Event()
@@ -67,11 +67,11 @@ class Shop:
         async def release(result: object) -> None:
             self.is_reserved = False
 
-        @sagas.step(harmless=True, attempts=1, exhausted="park")
+        @sagas.step(harmless=True)
         async def charge() -> None:
             raise KeyError
 
-        @sagas.step(attempts=1)
+        @sagas.step(exhausted="compensate")
         async def notify() -> None:
             raise KeyError
 

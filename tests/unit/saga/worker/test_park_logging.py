@@ -10,7 +10,7 @@ import uuid
 
 import pytest
 
-from syncpoint import ConfigurationError, Coordinator, SagaCompensated, Sagas
+from syncpoint import ConfigurationError, Coordinator, Sagas, TransactionError
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.saga.worker import park_logging
 from syncpoint.testing import QUICK
@@ -37,8 +37,6 @@ class Shop:
         self.called = called = Sagas(
             self.payments,
             service="payments",
-            exhausted="park",
-            undeclared_errors="park",
             attempts=2,
             compensation_attempts=2,
         )
@@ -159,7 +157,7 @@ async def test_failure_location_has_the_application_and_the_last_frame(
     step = sagas.step(harmless=True)(book)
     saga = sagas.saga(order)
     async with coordinator:
-        with pytest.raises(SagaCompensated):
+        with pytest.raises(TransactionError, match="parked"):
             await saga()
     (record,) = find(caplog, event)
     *own, last = (place.split()[-1] for place in record.place.split(" > "))

@@ -21,7 +21,7 @@ async def test_lock_and_log_records_name_the_saga(caplog):
     coordinator = Coordinator("memory:", cluster="shop")
     sagas, is_locked, may_fail = Sagas(coordinator), asyncio.Event(), asyncio.Event()
 
-    @sagas.step(harmless=True, attempts=1)
+    @sagas.step(harmless=True, exhausted="compensate")
     async def charge() -> None:
         is_locked.set()
         await may_fail.wait()

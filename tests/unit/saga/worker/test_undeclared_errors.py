@@ -46,7 +46,7 @@ class Service:
         async def void(result: object) -> None:
             self.calls.append("void")
 
-        @sagas.step(harmless=True, errors=(Declined,))
+        @sagas.step(harmless=True, errors=(Declined,), exhausted="compensate")
         async def check(is_declared: bool) -> None:
             raise Declined if is_declared else KeyError
 

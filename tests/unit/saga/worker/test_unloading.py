@@ -78,13 +78,13 @@ class Process:
             await note("offered")
             await sagas.event("accepted")
 
-        @sagas.saga(undeclared_errors="park")
+        @sagas.saga
         async def buggy() -> None:
             if not is_fixed:
                 raise ValueError("a bug")
             await note("fixed")
 
-        @sagas.saga
+        @sagas.saga(errors=(ValueError,))
         async def trip() -> None:
             await book()
             raise ValueError("no seats")

@@ -91,7 +91,7 @@ async def test_timeout_stops_child(how, limit):
 async def test_failed_step_stops_only_its_own_child(family, error):
     sagas = family.sagas
 
-    @sagas.step(harmless=True, errors=(KeyError,))
+    @sagas.step(harmless=True, errors=(KeyError,), exhausted="compensate")
     async def spawn(name: str) -> None:
         await family.shipping.with_id(name).start("plain")
         if name == "second":
@@ -466,7 +466,7 @@ async def test_parent_sees_the_cause_of_its_childs_failure(family, is_declared):
 
     class OutOfStock(Exception): ...
 
-    @sagas.step(harmless=True, errors=(OutOfStock,) if is_declared else (), attempts=1)
+    @sagas.step(harmless=True, errors=(OutOfStock,) if is_declared else (), exhausted="compensate")
     async def pick() -> None:
         raise OutOfStock("chair")
 

@@ -99,7 +99,7 @@ class Stock(Service):
 
         sagas.context_variable(self.tenant, Account)
 
-        @sagas.step(errors=(OutOfStock,))
+        @sagas.step(errors=(OutOfStock,), exhausted="compensate")
         async def note(action: str, sku: str) -> None:
             if sku == f"cannot {action}":
                 raise OutOfStock(sku)
@@ -223,7 +223,7 @@ async def test_retried_compensation_replaces_a_remote_saga_that_failed(deploy):
     orders, stock = await deploy(Orders), await deploy(Stock)
     sagas = []
 
-    @stock.sagas.step(harmless=True)
+    @stock.sagas.step(harmless=True, exhausted="compensate")
     async def unlock() -> None:
         sagas.append(stock.sagas.saga_id())
         if len(sagas) <= 3:
@@ -241,7 +241,7 @@ async def test_retried_compensation_replaces_a_remote_saga_that_failed(deploy):
 async def test_retried_step_gets_the_same_refusal(deploy):
     orders, _ = await deploy(Orders), await deploy(Stock)
 
-    @orders.sagas.step(harmless=True, attempts=2)
+    @orders.sagas.step(harmless=True, attempts=2, exhausted="compensate")
     async def ask() -> None:
         await orders.reserve("cannot reserve")
 

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from syncpoint import Coordinator, SagaCompensated, Sagas, Settings, Unknown
+from syncpoint import Coordinator, SagaCompensated, Sagas, Settings, TransactionError, Unknown
 from syncpoint.saga.core.model import AttemptFailed, AttemptRetried, JournalEntry, SagaParked
 from syncpoint.saga.journal.store import read_entries
 from syncpoint.saga.worker.steps import executor
@@ -276,7 +276,7 @@ async def test_transient_shortage_is_not_a_failure(
     async def cancel(booked: Any, seat: int) -> None:
         use("cancel")
 
-    @sagas.saga
+    @sagas.saga(errors=(ValueError,))
     async def travel(seat: int) -> int:
         await book(seat)
         raise ValueError("no hotel")
@@ -289,7 +289,7 @@ async def test_transient_shortage_is_not_a_failure(
     assert remaining == {"book": -1, "cancel": -1}
 
 
-async def test_persistent_shortage_fails_step(
+async def test_persistent_shortage_parks_step(
     sagas: Sagas, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(executor, "MAX_SHORTAGE_RETRIES", 3)
@@ -304,7 +304,7 @@ async def test_persistent_shortage_fails_step(
     async def show(size: int) -> None:
         await load(size)
 
-    with pytest.raises(SagaCompensated, match="MemoryError: a picture"):
+    with pytest.raises(TransactionError, match=r"parked, .*MemoryError: a picture"):
         await show(9)
     assert len(calls) == 4
 

@@ -44,7 +44,7 @@ class Worker:
         async def discard(result: Unknown | None) -> None:
             await reach("the compensation of render")
 
-        @sagas.saga
+        @sagas.saga(errors=(ValueError,))
         async def publish() -> None:
             await render()
             raise ValueError("rejected")

@@ -200,14 +200,14 @@ async def test_workers_that_lack_different_databases_exchange_sagas(workers) -> 
     assert (await first.read_events(both.id)).count(UNLOADED) == 1
 
 
-async def test_saga_of_another_database_stays_and_uses_up_its_attempts(workers) -> None:
+async def test_saga_of_another_database_stays_during_its_network_errors(workers) -> None:
     unfit, healthy = workers
     unfit.ledger.fault = "refused"
     await asyncio.sleep(15)
     await unfit.order("stock")
     unfit.errors = [ConnectionError()] * 20
-    with pytest.raises(SagaCompensated):
-        await unfit.order("stock")
+    await unfit.order("stock")
+    assert not unfit.errors
     assert not healthy.calls
 
 

@@ -1,4 +1,4 @@
-"""With `exhausted="park"`, a step that runs out of attempts waits for an operator."""
+"""By default, a step that runs out of attempts waits for an operator."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ class Orders:
 
     def __init__(self, log, calls):
         self.coordinator = Coordinator(log, cluster="shop", settings=SETTINGS)
-        sagas = Sagas(self.coordinator, service="orders", exhausted="park")
+        sagas = Sagas(self.coordinator, service="orders")
 
         @sagas.remote("payments", errors=(Declined,))
         async def pay() -> str: ...

@@ -7,7 +7,7 @@ import secrets
 
 import pytest
 
-from syncpoint import Coordinator, SagaCompensated, Sagas, TransactionError, Unknown
+from syncpoint import Coordinator, Sagas, TransactionError, Unknown
 from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.members.memory import MemoryMembership
 from syncpoint.saga.core import interventions
@@ -59,7 +59,7 @@ class Worker:
             async def recall(result: Unknown | None) -> None:
                 await self.call()
 
-        @sagas.saga
+        @sagas.saga(errors=(ValueError,))
         async def report(delay: float = 0) -> None:
             if delay:
                 await asyncio.sleep(delay)
@@ -153,7 +153,7 @@ async def test_step_that_awaits_is_not_reported(caplog):
 async def test_blocking_step_uses_up_explicit_attempts(body, transactional):
     worker = Worker(body, harmless=True, timeout=5, attempts=5, transactional=transactional)
     async with worker.coordinator:
-        with pytest.raises(SagaCompensated):
+        with pytest.raises(TransactionError, match="ran out of attempts"):
             await worker.report()
     assert worker.calls == 5
 
@@ -173,7 +173,7 @@ async def test_stall_gives_a_plain_step_no_call_beyond_its_attempts():
         handle = await worker.report.start()
         await until(lambda: worker.calls)
         await blocking()
-        with pytest.raises(SagaCompensated):
+        with pytest.raises(TransactionError, match="ran out of attempts"):
             await handle.result()
     assert worker.calls == 1
 
@@ -204,7 +204,7 @@ async def test_recorded_traceback_begins_in_the_step():
 
     worker = Worker(fail, harmless=True, attempts=1)
     async with worker.coordinator:
-        with pytest.raises(SagaCompensated):
+        with pytest.raises(TransactionError, match="ran out of attempts"):
             await worker.report.with_id("r")()
         journal = worker.sagas._runtime.engine().journal
         entries = await read_entries(journal, (await journal.find_saga("r")).start.run)

@@ -82,7 +82,7 @@ async def test_step_and_compensation_read_id_and_attempt(coordinator, sagas, is_
     async def cancel_async(result: Unknown | None) -> None:
         work("cancel")
 
-    step = sagas.step(attempts=3)(book_async if is_coroutine else book)
+    step = sagas.step(attempts=3, exhausted="compensate")(book_async if is_coroutine else book)
     step.compensation(cancel_async if is_coroutine else cancel)
     order = define_saga(sagas, step)
     async with coordinator:
