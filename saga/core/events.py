@@ -99,8 +99,23 @@ class RecordCommand(msgspec.Struct, frozen=True, gc=False):
     event: ProgressReported | EventRejected | EventValidated | CancellationRaised
 
 
+class OversizedCommand(msgspec.Struct, frozen=True, gc=False):
+    """Stands for a command or result that is too large to record. There is no response.
+
+    It parks the saga, unless the journal shows that the function has already continued from here.
+    """
+
+    error: str
+
+
 SagaCommand = (
-    StepCommand | TimerCommand | EventCommand | VersionCommand | AbandonCommand | RecordCommand
+    StepCommand
+    | TimerCommand
+    | EventCommand
+    | VersionCommand
+    | AbandonCommand
+    | RecordCommand
+    | OversizedCommand
 )
 
 

@@ -15,6 +15,7 @@ import msgspec
 
 from syncpoint.coordinator.config import Settings
 
+from .command_limits import LIMIT_REACHED, VALUE_TOO_LARGE
 from .model import MARKED_AS_FAILED, THREAD_WAIT, DeclaredError, StepFailure
 from .state import SagaJournalState
 
@@ -77,6 +78,8 @@ _PARKED_BY = {
     "its journal cannot be read": UNREADABLE,
     "the saga function has changed": "changed function",
     r"\d+ processes died": "process crashes",
+    LIMIT_REACHED: "limit reached",
+    VALUE_TOO_LARGE: "value too large",
     "child saga ": "blocked child saga",
     "[^:]* was enqueued with invalid arguments": "invalid arguments",
     r"[^:]*saga function raised ([^\s:]+)": r"\1",

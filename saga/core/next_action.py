@@ -12,6 +12,7 @@ from enum import StrEnum
 
 import msgspec
 
+from ..serialization.values import SagaValueTooLarge
 from .events import CallStep, EventDelivered, RecordCommand, SagaCommand, StepCommand
 from .model import (
     ChildLinked,
@@ -28,9 +29,6 @@ from .model import (
     StepResult,
 )
 from .state import SagaJournalState, StepOperation, StepState
-
-MAX_STEPS = 10_000
-"""Limit per saga, because every takeover replays all steps."""
 
 
 class NextAction(StrEnum):
@@ -65,11 +63,6 @@ def explain_step_rejection(
     kind = command.kind
     if command.missing_await:
         return command.missing_await
-    if len(state.steps) >= MAX_STEPS:
-        return (
-            f"{name} would exceed the limit of {MAX_STEPS:,} steps per saga: end the loop, or let "
-            "the last step start another saga that continues the work"
-        )
     if state.is_in_pivot:
         return f"{name} cannot run concurrently with the pivot: await the pivot first"
     if kind.pivot and state.is_past_pivot:
@@ -162,6 +155,8 @@ def _next_forward_action(state: SagaJournalState, step: StepState) -> NextAction
         return action
     if step.is_parked:
         return NextAction.WAIT
+    if step.failure is not None and step.failure.error == SagaValueTooLarge.__name__:
+        limit = 1  # another attempt would only repeat its effect
     must_park = step.forward.counted_failures >= limit and not state.is_past_pivot
     return NextAction.PARK if must_park else action
 

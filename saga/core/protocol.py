@@ -54,6 +54,7 @@ from syncpoint.coordinator.values.stored import to_text
 
 from ..serialization.tracebacks import CapturedTraceback
 from .child_effects import list_kept_effects
+from .command_limits import LIMIT_REACHED, MAX_STEPS, VALUE_TOO_LARGE, CommandLimits, explain_limit
 from .events import (
     AbandonCommand,
     ActivationCompleted,
@@ -82,6 +83,7 @@ from .events import (
     JournalPurged,
     MarkChecked,
     OldReaderGuardNeeded,
+    OversizedCommand,
     RecordCommand,
     ReleaseSaga,
     ReportOutcome,
@@ -164,6 +166,7 @@ from .next_action import (
 from .older_readers import is_parking_fallback
 from .park_advice import FUNCTION_RAISED
 from .state import CallWait, ChildStopSchedule, SagaJournalState, StepOperation, StepState
+from .timer_queue import TimerQueue
 from .timers import TimerMismatch, TimerTracker, to_timeout_ms
 from .tracebacks import is_same_park
 
@@ -241,6 +244,7 @@ class SagaStateMachine:
         """The steps that run to their end although their task was cancelled."""
         self._sent_ms: dict[SentEventId, int] = {}
         self._timers = TimerTracker()
+        self._limits = CommandLimits()
         self._is_owner = False
         self._is_named_owner = False
         """The journal names this member as the owner, even if `_is_owner` is not set."""
@@ -261,6 +265,8 @@ class SagaStateMachine:
         self._timers_to_start: dict[StepId, int] = {}
         self._started_timers: dict[StepId, int] = {}
         """The due times of the timers that the engine was asked to start."""
+        self._timer_queue = TimerQueue(self._started_timers)
+        """The same timers in order, without the deadline."""
         self._awaited: dict[StepId, str] = {}
         """The name of each event that the saga function waits for."""
         self._validations = EventValidations()
@@ -482,6 +488,7 @@ class SagaStateMachine:
             if steps:
                 self._exclude_queue_time(event.commands)
         for issued in event.commands:
+            self._enforce_limit(issued)
             if self.phase is SagaPhase.FORWARD:
                 self._handle_command(issued, steps)
         self._outcome = event.outcome
@@ -492,6 +499,19 @@ class SagaStateMachine:
                 exceeds_journal=event.outcome is not None and not self.journal_state.open
             )
         self._advance()
+
+    def _is_live(self) -> bool:
+        """Return whether the function still runs, and has replayed all that the journal has."""
+        if self.phase is not SagaPhase.FORWARD:
+            return False
+        return self._peek_function_event() is None and self.phase is SagaPhase.FORWARD
+
+    def _enforce_limit(self, command: SagaCommand) -> None:
+        limits = self._limits
+        # Asked twice, because `_is_live` may apply a resume at the end of the journal.
+        if limits.is_reached(command) and self._is_live() and limits.is_reached(command):
+            self._park(explain_limit(command))
+        limits.count(command)
 
     def _exclude_queue_time(self, commands: Sequence[SagaCommand]) -> None:
         """Give the first steps their full timeouts, unless that would reorder them and a sleep."""
@@ -520,11 +540,12 @@ class SagaStateMachine:
             case AbandonCommand(key):
                 self._abandon(key)
             case RecordCommand(CancellationRaised() as raised):
-                is_live = self._peek_function_event() is None and self.phase is SagaPhase.FORWARD
-                if is_live and not self.journal_state.has_raised_cancellation:
+                if self._is_live() and not self.journal_state.has_raised_cancellation:
                     self._record(raised)
             case RecordCommand(ProgressReported() | EventRejected() | EventValidated() as event):
                 self._record_optional(event)
+            case OversizedCommand(error) if self._is_live():
+                self._park(f"{VALUE_TOO_LARGE}: {error}")
 
     def _handle_step_command(self, command: StepCommand, batch: Sequence[StepCommand]) -> None:
         if command.kind.pivot and self.journal_state.pivot is None:
@@ -535,6 +556,10 @@ class SagaStateMachine:
             self.journal_state.apply(self._history.popleft(), durable=True)
             return
         reason = explain_step_rejection(self.journal_state, command, batch)
+        has_continued = expected is not None and not isinstance(expected, StepStarted)
+        if has_continued and len(self.journal_state.steps) >= MAX_STEPS:
+            # Up to 0.9.0 the function got this as an exception, which it has caught.
+            reason = f"{command.name} would exceed the limit of {MAX_STEPS:,} steps per saga"
         if reason:
             self._immediate_responses.append((command.step, StepRejected(reason)))
         elif command.kind.pivot and not self._follows_event and self._has_overdue_timeout():
@@ -573,7 +598,7 @@ class SagaStateMachine:
 
     def _record_optional(self, event: ProgressReported | EventRejected | EventValidated) -> None:
         """Record an optional event, unless an earlier execution of the function already did."""
-        if self._peek_function_event() is None and self.phase is SagaPhase.FORWARD:
+        if self._is_live():
             if isinstance(event, ProgressReported):
                 is_known = event.value == self.journal_state.progress
             else:
@@ -894,11 +919,7 @@ class SagaStateMachine:
 
     def _fire_up_to(self, sleep: StepId) -> None:
         """Queue a timer behind those due earlier, since overdue timers fire in any order."""
-        due_ms = self._timers.open[sleep].due_ms
-        earlier = [
-            key for key, ms in self._started_timers.items() if ms < due_ms and key != DEADLINE
-        ]
-        for key in sorted(earlier, key=self._started_timers.__getitem__):
+        for key in self._timer_queue.take_before(self._timers.open[sleep].due_ms):
             del self._started_timers[key]
             self._emit(CancelOperation(key))
             self._ready[key] = TimerElapsed()
@@ -1023,6 +1044,8 @@ class SagaStateMachine:
 
     def _apply_external(self, event: JournalEvent) -> None:
         """Apply a durable event that does not involve the saga function, such as an operator's."""
+        if isinstance(event, SagaResumed) and self.journal_state.parked.startswith(LIMIT_REACHED):
+            self._limits.renew()
         self.journal_state.apply(event, durable=True)
         match event:
             case CompensationSkipped(step) if step in self.journal_state.steps:
@@ -1223,6 +1246,8 @@ class SagaStateMachine:
             self._save_timers()
             for sleep, due_ms in self._timers_to_start.items():
                 self._emit(StartTimer(sleep, due_ms))
+                if sleep != DEADLINE:
+                    self._timer_queue.add(sleep, due_ms)
             self._started_timers |= self._timers_to_start
             self._timers_to_start.clear()
         if (
@@ -1251,10 +1276,10 @@ class SagaStateMachine:
 
     def _record_idle(self) -> None:
         """Record for operators what the function waits for, unless it is only a short sleep."""
-        due = [due_ms for sleep, due_ms in self._started_timers.items() if sleep != DEADLINE]
-        idle = SagaIdle(tuple(dict.fromkeys(self._awaited.values())), min(due, default=None))
+        due_ms = self._timer_queue.find_earliest_ms()
+        idle = SagaIdle(tuple(dict.fromkeys(self._awaited.values())), due_ms)
         time_ms = max(self._time_ms, self._clock_ms)
-        is_long = bool(idle.events) or (due and min(due) - time_ms >= MIN_IDLE_MS)
+        is_long = bool(idle.events) or (due_ms is not None and due_ms - time_ms >= MIN_IDLE_MS)
         if is_long and idle != self.journal_state.idle:
             self._record(idle)
 

@@ -23,6 +23,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
+from itertools import takewhile
 
 import msgspec
 
@@ -150,7 +151,9 @@ class TimerTracker:
         if not turns:
             return []
         records = []
-        pending = {SAGA_TIMEOUT_TURN, *(timer.origin.turn for timer in self.open.values())}
+        first = min(turns)
+        newest = (timer.origin.turn for timer in reversed(self.open.values()))
+        pending = {SAGA_TIMEOUT_TURN, *takewhile(lambda turn: turn >= first, newest)}
         for turn in sorted(turns & pending):
             timers = self._current(turn)
             evidence = self._evidence(turn)

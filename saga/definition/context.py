@@ -19,6 +19,7 @@ from syncpoint.coordinator.values.plain import write_model
 
 from ..replay.runner import FunctionRunner
 from ..serialization.event_values import EventType, check_event_name
+from ..serialization.values import SagaValueTooLarge
 from .options import MAX_SAGA_SECONDS, is_duration
 
 MAX_PROGRESS_BYTES = 4096
@@ -109,8 +110,8 @@ def progress(value: object) -> None:
             ends.
 
     Raises:
-        TransactionError: The value is too large or not serializable, or the caller is not a saga
-            function.
+        TransactionError: The value is not serializable, or the caller is not a saga function. A
+            value that is too large also parks the saga.
     """
     runner = _current_runner("progress")
     try:
@@ -118,11 +119,13 @@ def progress(value: object) -> None:
     except (TypeError, ValueError, RecursionError) as error:
         raise TransactionError(f"sagas.progress(): {error}") from error
     if len(data) > MAX_PROGRESS_BYTES:
-        raise TransactionError(
+        oversized = SagaValueTooLarge(
             f"sagas.progress() got {len(data)} bytes, and takes {MAX_PROGRESS_BYTES}: give a few "
             "words, or a small value"
         )
-    runner.report_progress(data)
+        runner.reject_oversized(oversized)
+    else:
+        runner.report_progress(data)
 
 
 async def version(name: str, newest: int = 1) -> int:

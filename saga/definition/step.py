@@ -39,6 +39,7 @@ from ..serialization.signature import (
     RecordedFunction,
     UserFunction,
 )
+from ..serialization.values import SagaValueTooLarge
 from .options import Exhausted, Limit, StepOptions
 
 P = ParamSpec("P")
@@ -231,7 +232,11 @@ class StepFunction(DecoratedFunction[StepDefinition], Generic[P, R, C]):
             )
         step.check_not_replaced()
         step.check_definition()
-        pending = run.call_step(step, *step.arguments_codec.encode(args, kwargs))
+        try:
+            pending = run.call_step(step, *step.arguments_codec.encode(args, kwargs))
+        except SagaValueTooLarge as error:
+            run.reject_oversized(error)
+            pending = run.wait_forever()
         coroutine = run.issued_calls.track_as(step.name, pending)
         result: Any = coroutine if run.thread is None else run.thread.wait(coroutine)
         return result  # type: ignore[no-any-return]

@@ -24,7 +24,7 @@ from syncpoint.coordinator.runtime.log_setup import emit
 from syncpoint.coordinator.values.stored import secrets_and_extras
 
 from ..core.model import ContextValue, StepId, StepStarted
-from ..serialization.values import MAX_VALUE_BYTES, RecordedValueCodec, digest
+from ..serialization.values import MAX_VALUE_BYTES, RecordedValueCodec, SagaValueTooLarge, digest
 from .variable_owners import VariableOwners
 
 logger = logging.getLogger("syncpoint.sagas")
@@ -366,7 +366,7 @@ def _decode_decimal(data: bytes) -> decimal.Context:
 
 def _check_size(size: int, subject: str) -> None:
     if size > MAX_VALUE_BYTES:
-        raise TransactionError(
+        raise SagaValueTooLarge(
             f"{subject} have {size} bytes, and a saga records at most {MAX_VALUE_BYTES}: keep an "
             "id in the variable and read the rest by it"
         )

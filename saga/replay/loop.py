@@ -15,6 +15,7 @@ Unlike tasks, coroutines cannot be given a hash, so the loop looks up the origin
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import math
 import sys
 from collections import deque
@@ -22,6 +23,7 @@ from collections.abc import Callable, Coroutine, Generator, Sequence
 from contextlib import suppress
 from contextvars import Context, copy_context
 from functools import cache
+from types import CoroutineType
 from typing import Any, NoReturn, TypeAlias, TypeVar, TypeVarTuple, Unpack
 
 from syncpoint.coordinator.errors import ConfigurationError
@@ -197,8 +199,9 @@ class DeterministicLoop(asyncio_compat.TimerAwareLoop):
                 for task in remaining:
                     # In its own context, where the tokens of `ContextVar.set` are valid.
                     with suppress(RuntimeError):  # the context is entered: the task is running
-                        task.own_context.run(_close, task.get_coro())
-                for task in remaining:
+                        if not task.own_context.run(_close, task.get_coro()):
+                            self._tasks.remove(task)
+                for task in [task for task in self._tasks if not task.done()]:
                     task.cancel()  # the coroutine is closed and cannot observe this
                 for _ in range(len(self._ready)):
                     asyncio_compat.run_handle(self._ready.popleft())
@@ -474,16 +477,35 @@ def _restore_loop(previous: _OuterLoop) -> None:
         asyncio_compat.enter_task(outer, task)
 
 
-def _close(coroutine: Any) -> None:
-    """Close a coroutine, even if it awaits again in its `finally` blocks."""
-    for _ in range(MAX_CLOSE_ROUNDS):
+def _close(coroutine: Any, rounds: int = MAX_CLOSE_ROUNDS) -> bool:
+    """Close a coroutine, even if it awaits in its `finally` blocks; False if it never stops.
+
+    One that catches `GeneratorExit` in a loop is leaked. The garbage collector, even at exit, would
+    close it outside its event loop, where every call raises at once and the loop never ends.
+    """
+    for _ in range(rounds):
+        awaited = _list_awaited_coroutines(coroutine)
         try:
             coroutine.close()
         except RuntimeError:  # it waits again: coroutine ignored GeneratorExit
             continue
         except BaseException:  # exceptions from a dropped function are irrelevant
-            return
-        return
+            return True
+        else:
+            return True
+        finally:
+            for inner in awaited:
+                if inner.cr_frame is not None:  # it waits again, but its caller has moved on
+                    _close(inner, rounds // 4)
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(coroutine))
+    return False
+
+
+def _list_awaited_coroutines(coroutine: Any) -> list[CoroutineType[Any, Any, Any]]:
+    awaited = []
+    while isinstance(coroutine := getattr(coroutine, "cr_await", None), CoroutineType):
+        awaited.append(coroutine)
+    return awaited
 
 
 def _forbidden_method(method: str) -> Callable[..., NoReturn]:

@@ -21,7 +21,7 @@ from contextlib import suppress
 from contextvars import copy_context
 from hashlib import blake2b
 from random import Random
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 from syncpoint.coordinator.errors import (
     ConfigurationError,
@@ -43,6 +43,7 @@ from ..core.events import (
     FunctionOutcome,
     FunctionRaised,
     FunctionReturned,
+    OversizedCommand,
     RecordCommand,
     SagaCommand,
     StepCommand,
@@ -76,12 +77,15 @@ from ..serialization.exceptions import (
 from ..serialization.signature import RecordedFunction, UndeclaredErrors
 from ..serialization.tracebacks import CapturedTraceback, capture_traceback
 from ..serialization.unrecorded import explain_type_error
-from ..serialization.values import RecordedByNewerCode
+from ..serialization.values import RecordedByNewerCode, SagaValueTooLarge
 from . import io_detection
 from .context_variables import ContextVariables, SagaContext
 from .loop import DeterministicLoop
 
 _T = TypeVar("_T")
+
+MAX_REFUSALS = 1000
+"""Calls in one activation that raise at once. A loop that catches more would block the process."""
 
 
 class FunctionRunner(DeterministicLoop):
@@ -126,6 +130,7 @@ class FunctionRunner(DeterministicLoop):
         self._random: Random | None = None
         self._has_warned = False
         self._is_cancelled = False
+        self._refusals = 0
         self._skipped_steps: list[str] = []
         self._newer_code_error: RecordedByNewerCode | None = None
         self._unrecorded_use = ""
@@ -207,6 +212,7 @@ class FunctionRunner(DeterministicLoop):
         self._main = None
 
     def _activate(self) -> list[SagaCommand]:
+        self._refusals = 0
         try:
             self.run_until_blocked()
             self.outcome = self._check_outcome()
@@ -264,6 +270,8 @@ class FunctionRunner(DeterministicLoop):
             try:
                 return FunctionReturned(self._saga.result_codec.encode(main.result()))
             except TransactionError as encoding_error:
+                if isinstance(encoding_error, SagaValueTooLarge):
+                    self.commands.append(OversizedCommand(str(encoding_error)))
                 error = encoding_error
         return self._to_outcome(error)
 
@@ -277,6 +285,8 @@ class FunctionRunner(DeterministicLoop):
         self.traceback = capture_traceback(error, *self._seen_values, with_message=True)
         codecs = {**self._error_codecs, "": self._saga.error_codec}
         cause = to_cause(error, codecs.items())
+        if OversizedCommand in map(type, self.commands):  # declaring the error would not help
+            return FunctionRaised(cause, parks=True, place=place)
         is_misconfigured = not cause.step and classify_error(error) is ErrorKind.CONFIGURATION
         self.configuration_error = error if is_misconfigured else None
         is_bug = is_misconfigured or is_undeclared(error, codecs.values())
@@ -294,12 +304,17 @@ class FunctionRunner(DeterministicLoop):
             )
         if self._is_cancelled:
             self._skipped_steps.append(step.name)
-            self._check_not_dropped()
+        if self.is_dropped:
+            await self._exit_dropped()
         await self.raise_deferred_cancellation()
         call = f"{step.name}:{digest}"
         key = StepId(f"{call}:{self._next_occurrence(call)}")
         call_site = copy_context() if self.thread is None else self.thread.context
-        context = self._context.capture(key, arguments, call_site)
+        try:
+            context = self._context.capture(key, arguments, call_site)
+        except SagaValueTooLarge as error:
+            self.reject_oversized(error)
+            await self.wait_forever()
         undeclared = self._context.explain_undeclared(step.name, call_site)
         command = StepCommand(
             key, step.name, arguments, step.policy, self.missing_await, context, undeclared
@@ -328,6 +343,8 @@ class FunctionRunner(DeterministicLoop):
         if self._is_cancelled:  # nothing is recorded, but cleanup steps are still reported
             return self._versions.get(name, newest)
         if name not in self._versions:
+            if self.is_dropped:
+                await self._exit_dropped()
             key = StepId(f"version:{name}")
             self.is_paused = True  # keeps the task order of a run that never checked the version
             response = await self._issue(key, VersionCommand(key, name, newest))
@@ -338,7 +355,8 @@ class FunctionRunner(DeterministicLoop):
     async def event(self, name: str, expected: EventType) -> Any:
         """Wait for the named event. One with an invalid value is rejected and skipped."""
         while True:
-            self._check_not_dropped()
+            if self.is_dropped:
+                await self._exit_dropped()
             await self.raise_deferred_cancellation()
             key = StepId(f"event:{name}:{self._next_occurrence(f'event:{name}')}")
             self.commands.append(EventCommand(key, name, expected.schema))
@@ -372,6 +390,25 @@ class FunctionRunner(DeterministicLoop):
         """Record the encoded progress value in the journal."""
         self.commands.append(RecordCommand(ProgressReported(progress)))
 
+    def reject_oversized(self, error: SagaValueTooLarge) -> None:
+        """Park the saga at the end of this activation, and raise `error`.
+
+        A journal of 0.9.0 may depend on the function catching it. If the function keeps doing so
+        without waiting, this returns instead, and the call must have no effect.
+        """
+        self.commands.append(OversizedCommand(str(error)))
+        if self._may_refuse():
+            raise error
+
+    async def wait_forever(self) -> NoReturn:
+        """Suspend the current task until it is cancelled or closed."""
+        while True:
+            await self.create_future()
+
+    def _may_refuse(self) -> bool:
+        self._refusals += 1
+        return self._refusals <= MAX_REFUSALS
+
     def stop_listening(self, key: StepId) -> None:
         """Abandon the wait for an event."""
         if self._listening.pop(key, None) is not None:
@@ -385,12 +422,13 @@ class FunctionRunner(DeterministicLoop):
         occurrence = self._occurrences[call] = self._occurrences.get(call, -1) + 1
         return occurrence
 
-    def _check_not_dropped(self) -> None:
-        if self.is_dropped:
+    async def _exit_dropped(self) -> NoReturn:
+        """End a call of a function that was dropped, even in a loop with `except BaseException`."""
+        if self._may_refuse():
             raise GeneratorExit(f"{self.saga_function} is not run any more")
+        await self.wait_forever()
 
     def _issue(self, key: StepId, command: SagaCommand) -> asyncio.Future[CommandResponse]:
-        self._check_not_dropped()
         waiter = self._waiting[key] = _ResponseFuture(key, self)
         self.commands.append(command)
         return waiter

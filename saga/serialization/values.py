@@ -321,6 +321,10 @@ def digest(value: object) -> str:
     return blake2b(encode(_canonicalizer.canonicalize(value)), digest_size=DIGEST_BYTES).hexdigest()
 
 
+class SagaValueTooLarge(TransactionError):
+    """A value exceeds the size that a saga records. In a saga function or a step, it parks."""
+
+
 class RecordedByNewerCode(TransactionError):
     """A recorded value has a field or class that this process does not define.
 
@@ -566,9 +570,9 @@ def _decode(codec: ValueCodec, data: bytes, subject: str, ignore_unknown: bool =
 
 
 def check_size(data: bytes, subject: str) -> bytes:
-    """Return `data`, or raise `TransactionError` if a saga cannot record that much."""
+    """Return `data`, or raise `SagaValueTooLarge` if a saga cannot record that much."""
     if len(data) > MAX_VALUE_BYTES:
-        raise TransactionError(
+        raise SagaValueTooLarge(
             f"{subject} has {len(data)} bytes, and a saga records at most "
             f"{MAX_VALUE_BYTES}: pass an "
             "id and read the rest by it"

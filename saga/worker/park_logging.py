@@ -13,6 +13,7 @@ from syncpoint.coordinator.log.journal import SagaRun
 from syncpoint.coordinator.model import SagaStart
 from syncpoint.coordinator.runtime.commands import format_command
 
+from ..core.command_limits import find_limit_fix
 from ..core.model import ParentLink
 from ..core.park_advice import STEP_FAILED_FIX, STEP_FIXES
 from ..core.state import StepState
@@ -28,14 +29,16 @@ MAX_ANCESTORS = 100
 LOOKUP_TIMEOUT = 5.0
 
 
-def log_parked(host: SagaEngine, start: SagaStart, step: StepState | None = None) -> None:
+def log_parked(
+    host: SagaEngine, start: SagaStart, step: StepState | None = None, reason: str = ""
+) -> None:
     """Log that a saga or its `step` was parked. The reason is omitted: it may quote user data.
 
     A child's record follows once its root has been read. If that fails, it names the most distant
     ancestor that is known.
     """
     subject = "the saga"
-    advice = "Fix the cause"
+    advice = find_limit_fix(reason) or "Fix the cause"
     command = format_command("sagas", "resume", start.saga, "--reason", "TEXT")
     if step is not None:
         kind = "the step" if step.compensation is None else "the compensation of"

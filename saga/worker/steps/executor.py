@@ -70,9 +70,10 @@ from ...journal.store import read_entries
 from ...log_records import log_saga
 from ...registry import SagaRegistry
 from ...replay.runner import to_step_failure
-from ...serialization.exceptions import ErrorKind, classify_error, safe_str
+from ...serialization.exceptions import ErrorKind, classify_error, safe_str, unwrap_group
 from ...serialization.signature import UserFunction
 from ...serialization.tracebacks import capture_traceback
+from ...serialization.values import SagaValueTooLarge
 from ..clock import WorkerClock
 from ..concurrency.admission import Admission
 from ..concurrency.limits import StepLimiter, derive_key
@@ -107,10 +108,10 @@ class StepUnavailable(Exception):
 
 
 class ResultNotRecorded(TransactionError):
-    """A step's result does not match its annotation, or is too large."""
+    """A step's result does not match its annotation."""
 
 
-PERMANENT_ERRORS = (ResultNotRecorded, NeverAwaited)
+PERMANENT_ERRORS = (ResultNotRecorded, NeverAwaited, SagaValueTooLarge)
 """Errors that would recur at every retry."""
 
 
@@ -292,8 +293,11 @@ class StepExecutor:
             ):
                 return await self._defer(call, error, frozenset(used))
             kind = classify_error(error)
-            is_misconfigured = (
-                kind is ErrorKind.CONFIGURATION and call.operation is OperationKind.STEP
+            # A step that cannot be parked alone parks its saga, as for a configuration error.
+            is_oversized = isinstance(unwrap_group(error), SagaValueTooLarge)
+            is_misconfigured = call.operation is OperationKind.STEP and (
+                kind is ErrorKind.CONFIGURATION
+                or (is_oversized and not call.started.kind.parks_after)
             )
             is_condition = kind is ErrorKind.CONDITION or await self._is_outage(
                 call, step, error, start
@@ -739,5 +743,7 @@ class _BoundFunction:
             return value.value
         try:
             return result.encode(value)
+        except SagaValueTooLarge:
+            raise
         except TransactionError as error:
             raise ResultNotRecorded(str(error)) from error
