@@ -283,7 +283,7 @@ ERROR_KINDS = {
         *("HeuristicOutcome", "IdempotencyKeyConflict", "SagaCompensated", "CompensationFailed"),
         *("SagaTerminated", "StepFailed", "NoSuchSaga", "SagaEnded", "ResultNotRecorded"),
         *("NeverAwaited", "SessionOver", "ActionRefused", "PossibleDuplicate", "ServerError"),
-        *("RequestRefused", "GroupMembershipLost", "SagaPurged"),
+        *("RequestRefused", "GroupMembershipLost", "SagaPurged", "SagaValueTooLarge"),
     ),
     ErrorKind.CONDITION: (
         *("CoordinatorClosed", "EventLoopBlocked", "ResourceExhausted", "OutcomeUnknown"),
