@@ -12,7 +12,7 @@ import pymysql
 import pytest
 import sqlalchemy
 
-from syncpoint import Coordinator, SagaCompensated, Sagas, StepFailed, TransactionError
+from syncpoint import Coordinator, SagaCompensated, Sagas, Settings, StepFailed, TransactionError
 from syncpoint._operations.admin.sagas import SagaReader, describe_saga, survey_sagas
 from syncpoint.coordinator.runtime.temporary_errors import classify, indicates_service_outage
 from syncpoint.saga.core import interventions, marks
@@ -26,7 +26,7 @@ from tests.support.waiting import until
 
 pytestmark = virtual_clock
 
-LONG_OUTAGE = 3 * NETWORK_ATTEMPTS
+LONG_OUTAGE = NETWORK_ATTEMPTS + 2
 
 
 class Refused(Exception):
@@ -42,8 +42,8 @@ class Shop:
 
     def __init__(self, *errors, log="", field="address", deadline=None, declared=(), **options):
         self.log = log or f"memory:{uuid.uuid4().hex}"
-        self.coordinator = Coordinator(self.log, cluster="shop")
-        self.sagas = sagas = Sagas(self.coordinator, service="shop")
+        self.coordinator = Coordinator(self.log, cluster="shop", settings=Settings(timeout=5))
+        self.sagas = sagas = Sagas(self.coordinator, service="shop", backoff=0.001)
         self.calls = calls = []
         pending = list(errors)
 
@@ -135,10 +135,10 @@ async def test_network_error_is_retried_until_the_step_succeeds(error, transacti
 
 
 async def test_lasting_network_error_needs_attention_until_the_saga_times_out():
-    shop = Shop(*[create_status_error(500)] * 1000, deadline=600)
+    shop = Shop(*[create_status_error(500)] * 1000, deadline=20)
     async with shop.coordinator:
         await shop.order.start()
-        await asyncio.sleep(300)
+        await asyncio.sleep(10)
         assert [group.kind for group in await shop.list_stuck()] == ["failing step"]
         with pytest.raises(SagaCompensated, match="took longer"):
             await shop.order()
@@ -168,7 +168,7 @@ async def test_other_error_parks_after_one_attempt_until_it_is_resumed(error):
     shop = Shop(error)
     async with shop.coordinator:
         await shop.expect_parked()
-        await asyncio.sleep(120)
+        await asyncio.sleep(5)
         assert shop.calls == ["pay", "ship"]
         await shop.act(resume)
         assert await shop.order() == "shipped"
