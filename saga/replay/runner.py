@@ -109,6 +109,8 @@ class FunctionRunner(DeterministicLoop):
         """The thread of a synchronous function; None for a coroutine function."""
         self.can_retry_on_shortage = False
         """Treat a resource shortage in the function as temporary, rather than as its outcome."""
+        self.skipped_steps: list[str] = []
+        """The steps that its tasks called after it was cancelled or had raised an exception."""
         self.missing_await = ""
         """Describes the first call without `await`, with its location."""
         self.issued_calls = unawaited.AwaitTracker()
@@ -131,7 +133,6 @@ class FunctionRunner(DeterministicLoop):
         self._has_warned = False
         self._is_cancelled = False
         self._refusals = 0
-        self._skipped_steps: list[str] = []
         self._newer_code_error: RecordedByNewerCode | None = None
         self._unrecorded_use = ""
         """Describes the first use of a part of a declared error that the journal lacks."""
@@ -194,15 +195,14 @@ class FunctionRunner(DeterministicLoop):
             self.prioritize_last_ready()
         return self._activate()
 
-    def cancel(self) -> list[str]:
-        """Cancel all tasks of a cancelled saga, and return the steps that their cleanup calls."""
+    def cancel(self) -> None:
+        """Cancel all tasks of a cancelled saga, and collect the steps that their cleanup calls."""
         self.is_dropped = self._is_cancelled = True
         for task in self._tasks:
             task.cancel()
         with suppress(ConfigurationError, SystemExit):
             self.run_without_waiting()
         self.drop()
-        return self._skipped_steps
 
     def drop(self) -> None:
         """Abandon the execution. This happens automatically once the outcome is known."""
@@ -226,6 +226,7 @@ class FunctionRunner(DeterministicLoop):
         commands = self.commands
         self.commands = []
         if self.outcome is not None or self.io_violation or self._newer_code_error:
+            self._is_cancelled = isinstance(self.outcome, FunctionRaised)  # its other tasks end too
             self.drop()
         if self._newer_code_error is not None:  # even if the function has caught it
             raise self._newer_code_error
@@ -303,7 +304,7 @@ class FunctionRunner(DeterministicLoop):
                 "cannot run it: make one `Sagas(coordinator)`, and import it everywhere"
             )
         if self._is_cancelled:
-            self._skipped_steps.append(step.name)
+            self.skipped_steps.append(step.name)
         if self.is_dropped:
             await self._exit_dropped()
         await self.raise_deferred_cancellation()

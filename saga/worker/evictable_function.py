@@ -67,6 +67,7 @@ class EvictableFunction:
         self._threads = threads
         self._context = context
         self._runner: FunctionRunner | None = None
+        self._skipped_steps: list[str] = []
         self._history: list[StartFunction | ResumeFunction] = []
 
     @property
@@ -121,11 +122,15 @@ class EvictableFunction:
             ResourceExhausted: The function was evicted, and cannot be replayed now.
         """
         try:
-            return Context().run(self._load().cancel) if self._history else []
-        except TransactionError:  # compensation must also work if the function does not replay
-            return []
+            if self._history:
+                runner = self._load()
+                Context().run(runner.cancel)
+                self._skipped_steps = runner.skipped_steps
+        except TransactionError:
+            pass  # compensation must also work if the function does not replay
         finally:
             self.drop()
+        return self._skipped_steps
 
     def drop(self) -> None:
         """Abandon the execution permanently."""
@@ -137,6 +142,7 @@ class EvictableFunction:
         commands = self._deliver(runner, action)
         self.outcome = runner.outcome
         self.traceback = runner.traceback
+        self._skipped_steps = runner.skipped_steps
         self.configuration_error = runner.configuration_error
         return commands
 

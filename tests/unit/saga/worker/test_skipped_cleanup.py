@@ -59,6 +59,7 @@ class Shop:
                 if kind != "no step":
                     await clean_up()
 
+        self.clean_up = clean_up
         self.order = sagas.saga(timeout=timeout)(sync_order if kind == "sync" else async_order)
 
     async def start(self):
@@ -141,3 +142,29 @@ async def test_shutdown_skips_no_step(log):
         await second.sagas.send("order", "approved")
         await second.sagas.handle("order").result()
     assert second.calls == ["clean_up"]
+
+
+class Declined(Exception):
+    pass
+
+
+async def test_step_in_finally_of_a_task_that_outlives_the_function_is_named(log):
+    shop = Shop(log)
+
+    @shop.sagas.step(harmless=True, errors=(Declined,))
+    async def check() -> None:
+        raise Declined
+
+    async def wait_for_approval():
+        try:
+            await shop.sagas.event("approved")
+        finally:
+            await shop.clean_up()
+
+    @shop.sagas.saga
+    async def review() -> None:
+        await asyncio.gather(wait_for_approval(), check())
+
+    async with shop.coordinator:
+        with pytest.raises(CompensationFailed, match=SKIPPED):
+            await review()
