@@ -44,7 +44,7 @@ def pay(mode: str) -> None:
     if mode == "failing":
         raise ValueError("the card was declined")
 
-@sagas.saga
+@sagas.saga(errors=(LookupError,))
 async def order(mode: str) -> str:
     await sagas.lock("chair")
     await reserve(mode)

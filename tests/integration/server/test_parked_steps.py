@@ -72,7 +72,7 @@ def run_service(database, tmp_path, verb):
     accounts = PostgreSQL("accounts", database)
     coordinator = Coordinator(log, cluster="shop", participants=[accounts], settings=QUICK)
     released = []
-    sagas = Sagas(coordinator, exhausted="park")
+    sagas = Sagas(coordinator)
     order = define_order(sagas, accounts, database, released)
     with coordinator.blocking, psycopg.connect(database, autocommit=True) as connection:
         sagas._starter.wait(accounts.barriers.create())
