@@ -743,7 +743,9 @@ class _BoundFunction:
             return value.value
         try:
             return result.encode(value)
-        except SagaValueTooLarge:
-            raise
+        except SagaValueTooLarge as error:
+            raise SagaValueTooLarge(
+                f"{error}. The step has run, so `succeed` can give it a smaller result"
+            ) from error
         except TransactionError as error:
             raise ResultNotRecorded(str(error)) from error
