@@ -25,7 +25,9 @@ RECORD = RELEASE_0_9_0 / "surface.json"
 OPEN = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 OPENAPI_PROSE = ("description", "summary", "title", "version")
 BREAKS = (
+    "had exhausted='compensate'",
     "had own_tasks=False",
+    "had undeclared_errors='compensate'",
     "had unenlisted_work='warn'",
     " cron-step is gone",
     " context is gone",
