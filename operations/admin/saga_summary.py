@@ -136,7 +136,7 @@ class SagaExplainer(msgspec.Struct, frozen=True, kw_only=True):
             status = f"It stopped{since}, because {_join(steps)} ran out of attempts."
             return SagaSummary(status, STEP_NEXT_STEP, "error")
         if names:
-            cause = f", because the compensation of {_join(names)} used up its attempts"
+            cause = f", because the compensation of {_join(names)} is parked"
         elif line.parked.startswith(RAISED_PAST_PIVOT):
             if line.traceback:
                 cause = ", because its function raised an exception after the point of no return"
