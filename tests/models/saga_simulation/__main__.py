@@ -10,6 +10,7 @@ import time
 from collections import Counter
 
 from tests.models.saga_simulation.bugs import BUGS, BY_NAME
+from tests.models.saga_simulation.checker import INVARIANTS
 from tests.models.saga_simulation.faults import KINDS, Options
 from tests.models.saga_simulation.planting import Bug, planted
 from tests.models.saga_simulation.runner import Summary, find_violation, run_seeds, shrink
@@ -101,7 +102,7 @@ def bug_table() -> int:
     missed = 0
     for bug in BUGS:
         seeds, name = find_bug(bug) or (MAX_BUG_SEEDS, "**nothing**")
-        missed += name not in ("I3", "I4", "I6", "I10", "order", "table")
+        missed += name not in INVARIANTS
         print(f"| {bug.name} | {bug.rule} | {name} | {bug.first_seed + seeds} |", flush=True)
     return 1 if missed else 0
 

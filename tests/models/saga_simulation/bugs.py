@@ -14,7 +14,7 @@ from syncpoint.coordinator.log.base import BelowHorizon, Proposal
 from syncpoint.coordinator.log.state import JournalState
 from syncpoint.coordinator.model import ABORT
 from syncpoint.saga.core import interventions, marks, next_action, protocol
-from syncpoint.saga.core.events import ReportOutcome
+from syncpoint.saga.core.events import FunctionRaised, ReportOutcome
 from syncpoint.saga.core.interventions import InterventionResult
 from syncpoint.saga.core.model import (
     CancelRequested,
@@ -233,6 +233,15 @@ def _fails_instead_of_parking(state: Any, step: Any) -> bool:
 _is_exhausted = next_action._is_exhausted
 
 
+def _compensates_bug(self: Any, outcome: Any) -> None:
+    if isinstance(outcome, FunctionRaised):
+        outcome = FunctionRaised(outcome.cause)
+    _handle_function_outcome(self, outcome)
+
+
+_handle_function_outcome = SagaStateMachine._handle_function_outcome
+
+
 def _cancels_always(self: Any, event: Any) -> None:
     _original_apply_external(self, event)
     if isinstance(event, CancelRequested) and self.phase is SagaPhase.FORWARD:
@@ -378,12 +387,13 @@ BUGS = (
         "one-token-a-member",
         "each takeover generates a new token",
         ((Session, "__init__", _one_token_a_member),),
-        first_seed=54,
+        first_seed=369,
     ),
     Bug(
         "never-overtaken",
         "a worker stops when it finds another owner's entry",
         ((SagaStateMachine, "_is_overtaken_by", _never_overtaken),),
+        first_seed=34,
     ),
     Bug(
         "call-before-it-stands",
@@ -399,6 +409,7 @@ BUGS = (
         "rows-without-horizon",
         "rows have a horizon, raised before they are deleted",
         ((Database, "forget", _forget_without_horizon),),
+        first_seed=373,
     ),
     Bug(
         "retry-at-once",
@@ -429,7 +440,7 @@ BUGS = (
         "raise-before-undone",
         "a failed step is undone before its exception is raised",
         _replace_next_action(_ends_before_undone(protocol.StepFailure)),
-        first_seed=85,
+        first_seed=223,
     ),
     Bug(
         "given-up-is-left",
@@ -510,12 +521,17 @@ BUGS = (
         "late-is-late",
         "a deadline waits for the pivot, and counts only before it",
         ((SagaStateMachine, "_must_time_out", _deadline_ignores_pivot),),
-        first_seed=77,
+        first_seed=147,
     ),
     Bug(
         "fails-instead-of-parking",
         "a step that parks waits for an operator",
         ((next_action, "_is_exhausted", _fails_instead_of_parking),),
+    ),
+    Bug(
+        "bug-compensates",
+        "an undeclared exception of the saga function parks the saga",
+        ((SagaStateMachine, "_handle_function_outcome", _compensates_bug),),
     ),
     Bug(
         "back-past-the-pivot",
@@ -532,7 +548,7 @@ BUGS = (
         "runs-the-function-again",
         "a compensating saga never runs its function again",
         ((SagaStateMachine, "_on_journal_loaded", _runs_the_function_again),),
-        first_seed=255,
+        first_seed=890,
     ),
     Bug(
         "answers-out-of-order",
@@ -574,7 +590,7 @@ BUGS = (
         "waiting-pivot-ignores-deadline",
         "a pivot that waits for admission yields to the deadline",
         ((SagaStateMachine, "_can_give_up", lambda self, pivot: False),),
-        first_seed=659,
+        first_seed=1237,
     ),
     Bug(
         "begins-while-recorded-as-waiting",

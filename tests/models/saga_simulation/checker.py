@@ -13,6 +13,7 @@ from syncpoint.saga.core.events import CallStep, ReleaseSaga
 from syncpoint.saga.core.model import (
     MARKED_AS_FAILED,
     CancelRequested,
+    CompensationCause,
     CompensationEnded,
     CompensationSkipped,
     CompensationStarted,
@@ -25,6 +26,7 @@ from syncpoint.saga.core.model import (
     MarkValidated,
     OperationKind,
     OwnerChanged,
+    SagaCompensating,
     SagaFinished,
     SagaState,
     SentEventId,
@@ -39,6 +41,7 @@ from syncpoint.saga.core.model import (
 )
 from syncpoint.saga.core.state import SagaJournalState
 from syncpoint.saga.worker.ownership import find_owner
+from tests.models.saga_simulation.function import FunctionBug
 from tests.models.saga_simulation.plans import Plan, StepSpec
 
 BY_HAND = b'"by hand"'
@@ -47,6 +50,7 @@ WRONG_TYPE = b"7"
 
 INVARIANTS = {
     "parking": "a step that parks fails with an undeclared error only after a cancellation",
+    "purpose": "by default only a declared exception, a cancellation or a timeout compensates",
     "operator": "a marked operation is not called again; a mark never contradicts an exactly-once "
     "operation; a termination lists every effect that remains",
     "I3": "irrevocability: an entry is written once, by one owner after the other, the end last",
@@ -191,6 +195,15 @@ class Checker:
             case StepEnded(step, StepFailure()) if self.plan.steps[step].kind.parks_after:
                 if not self._has_cancel_request:
                     self._fail("parking", f"{step} failed instead of being parked")
+            case SagaCompensating(cause) | SagaFinished(cause=CompensationCause() as cause):
+                self._check_cause(cause)
+
+    def _check_cause(self, cause: CompensationCause) -> None:
+        """Reject a bug as the cause. The invariant "parking" covers the failures of steps."""
+        if cause.error == FunctionBug.__name__:
+            if self.plan.parks:
+                self._fail("purpose", f"the saga is compensated because of {cause}")
+            self.seen["compensated a function with a bug"] += self._state.cause is None
 
     def _check_waits(self, event: JournalEvent) -> None:
         match event:

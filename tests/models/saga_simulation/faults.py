@@ -26,7 +26,8 @@ KINDS = (
     "operator",
     "unload",
     "backlog",
-    "parking",
+    "compensate",
+    "function-bug",
 )
 
 
@@ -48,6 +49,11 @@ class Options:
             on, rate = rng.random() < 0.5, rng.random()
             if on and kind not in dropped:
                 self.rates[kind] = rate
+
+    @property
+    def compensates(self) -> bool:
+        """True in the quarter of worlds that replace the default "park" with "compensate"."""
+        return self.rates.get("compensate", 1.0) <= 0.5
 
     @property
     def timeout(self) -> float | None:

@@ -45,6 +45,10 @@ class Failure(Exception):
     """Any step outcome other than a result; the message is the outcome's type."""
 
 
+class FunctionBug(Exception):
+    """An exception that the saga function does not declare."""
+
+
 class Future:
     """An awaitable; `key` identifies the command that it waits for."""
 
@@ -78,9 +82,10 @@ class Task(Future):
 
 
 class SimulatedFunction:
-    """One run of a saga function, live or at replay."""
+    """One run of a saga function, live or at replay. If it `parks`, a bug does not compensate."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, parks: bool) -> None:
+        self._parks = parks
         self.succeeded: list[StepId] = []
         """The steps that succeeded, in the order in which their results were delivered."""
         self.asked_after: dict[StepId, tuple[StepId, ...]] = {}
@@ -132,9 +137,9 @@ class SimulatedFunction:
             return ActivationCompleted(commands)
         if main.error is None:
             return ActivationCompleted(commands, FunctionReturned(main.value))
-        return ActivationCompleted(
-            commands, FunctionRaised(CompensationCause(type(main.error).__name__, str(main.error)))
-        )
+        cause = CompensationCause(type(main.error).__name__, str(main.error))
+        is_bug = isinstance(main.error, FunctionBug)
+        return ActivationCompleted(commands, FunctionRaised(cause, is_bug and self._parks, is_bug))
 
     def _run(self, task: Task, error: BaseException | None) -> None:
         task.waits_for = None
@@ -143,7 +148,7 @@ class SimulatedFunction:
             future = task.coroutine.send(None) if error is None else task.coroutine.throw(error)
         except StopIteration as returned:
             self._finish(task, returned.value)
-        except (Failure, Cancelled) as raised:
+        except (Failure, FunctionBug, Cancelled) as raised:
             self._finish(task, error=raised)
         else:
             task.waits_for = future

@@ -7,14 +7,14 @@ worlds with the same seed differ only in their faults.
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from random import Random
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
 from syncpoint.saga.core.model import StepId, StepMode, StepPolicy
-from tests.models.saga_simulation.function import Failure, SimulatedFunction
+from tests.models.saga_simulation.function import Failure, FunctionBug, SimulatedFunction
 
 SUCCEEDS, DECLARES, DECLARES_LATE, FAILS, FAILS_LATE = range(5)
 """The behaviour of one attempt; `LATE` means after it has taken effect."""
@@ -48,8 +48,8 @@ class Node(NamedTuple):
 class Plan:
     """One saga function with all of its steps."""
 
-    def __init__(self, draw: Random, size: int, *, parks: bool = False) -> None:
-        self._parks = parks
+    def __init__(self, draw: Random, size: int, *, parks: bool) -> None:
+        self.parks = parks
         self.steps: dict[StepId, StepSpec] = {}
         self._draw = draw
         self._has_pivot = draw.random() < 0.55
@@ -66,6 +66,12 @@ class Plan:
         self.events = 0
         """The number of events that the function waits for."""
         self.root = Node("sequence", tuple(self._with_events(parts, draw.random())))
+
+    def insert_bug(self, draw: Random, is_repaired: Callable[[], bool]) -> None:
+        """Make the function raise an undeclared exception at some point, until it is repaired."""
+        parts = list(self.root.parts)
+        parts.insert(draw.randint(0, len(parts)), Node("bug", (is_repaired,)))
+        self.root = Node("sequence", tuple(parts))
 
     def _with_events(self, parts: list[Node], seed: float) -> Iterator[Node]:
         """Insert event waits between the parts of some plans, a few with a timeout."""
@@ -133,7 +139,7 @@ class Plan:
             attempts=0 if retriable else draw.choice((1, 1, 2, 3)),
             compensation_attempts=draw.choice((0, 0, 0, 2)),
         )
-        if self._parks and not (pivot and mode is StepMode.PLAIN):
+        if self.parks and not (pivot and mode is StepMode.PLAIN):
             kind = replace(kind, attempts=0, parks_after=kind.attempts)
         name = f"{'p' if pivot else 's'}{len(self.steps)}{mode[0]}"
         behaviours = [FAILS, FAILS_LATE]
@@ -193,5 +199,7 @@ async def _follow(function: SimulatedFunction, node: Node, code: int) -> None:
             # Version 1 of the code does not call `version()`.
             number = await function.version(str(node.number), code) if code > 1 else 0
             await _follow(function, parts[0 if number < 2 else 1], code)
+        case "bug" if not parts[0]():
+            raise FunctionBug("a typo")
         case "raise":
             raise Failure(f"the function itself, {parts[0]}")

@@ -21,14 +21,16 @@ from tests.support.marks import long
 from tests.support.tools import ROOT
 
 START = 1_000_000 * int(os.environ.get("SYNCPOINT_SEED", "0"))
-COVERAGE_SEEDS = 3_000
+COVERAGE_SEEDS = 4_500
 
 MIN_COVERAGE = {
     "COMPLETED": 1_000,
     "COMPENSATED": 1_000,
     "FAILED_TO_COMPENSATE": 10,
     "parked": 10,
-    "parked a step": 50,
+    "parked a step": 200,
+    "parked a function with a bug": 100,
+    "compensated a function with a bug": 20,
     "cancelled a parked pivot": 3,
     "taken over": 1_000,
     "cancelled": 100,
@@ -56,6 +58,12 @@ def _run(*arguments: object) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
 
 
+def _run_compensating(seed: int, *dropped: str) -> None:
+    options = Options(seed, dropped=(*dropped, "function-bug"))
+    options.rates["compensate"] = 0.0
+    World(options).run()
+
+
 @pytest.mark.parametrize("seeds", [COVERAGE_SEEDS // 3, long(COVERAGE_SEEDS)])
 def test_invariants_hold_and_coverage_is_reached(seeds: int) -> None:
     done = _run("--seeds", seeds, "--start", START, "--jobs", 2)
@@ -68,11 +76,11 @@ def test_invariants_hold_and_coverage_is_reached(seeds: int) -> None:
 
 @pytest.mark.parametrize("seed", [1520, 9778, 11833])
 def test_skip_counts_although_the_compensation_has_just_ended(seed: int) -> None:
-    World(Options(seed, dropped=("unload", "backlog", "parking"))).run()
+    _run_compensating(seed, "unload", "backlog")
 
 
 def test_replay_applies_a_mark_that_follows_a_skip() -> None:
-    World(Options(713, dropped=("backlog", "parking"))).run()
+    _run_compensating(713, "backlog")
 
 
 def test_failing_world_prints_replay_command() -> None:

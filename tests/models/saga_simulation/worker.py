@@ -151,7 +151,7 @@ class Session:
         self.core = SagaStateMachine(
             self.token, worker.member, began_ms, self.world.options.timeout
         )
-        self.function = SimulatedFunction()
+        self.function = SimulatedFunction(parks=self.world.plan.parks)
         self.world.functions.append(self.function)
         self.has_left = False
         self._deadline_ms = began_ms + 1000 * (self.world.options.timeout or inf)
@@ -311,7 +311,7 @@ class Session:
         for command in activation.commands:
             if isinstance(command, StepCommand) and self.core._history:
                 checker.check_replayed_step(command.step, self.function.asked_after[command.step])
-        if isinstance(activation.outcome, FunctionRaised):
+        if isinstance(activation.outcome, FunctionRaised) and not activation.outcome.is_undeclared:
             checker.may_park = True
         return activation
 
@@ -426,8 +426,10 @@ class Session:
             return
         counts = True
         if isinstance(response, Unavailable):
-            # An outage counts as an attempt only for a plain step, which cannot recognize it.
-            counts = call.started.kind.mode is StepMode.PLAIN
+            # An outage counts only for a plain step, and not for one with the default options.
+            kind = call.started.kind
+            has_defaults = kind.parks_after == 1 and call.operation is OperationKind.STEP
+            counts = kind.mode is StepMode.PLAIN and not has_defaults
             response = StepFailure("Unavailable", str(response))
         self.post(CallCompleted(*key, response, self.world.clock_ms, counts))
 

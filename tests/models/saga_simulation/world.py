@@ -34,7 +34,7 @@ from syncpoint.saga.core.state import SagaJournalState
 from syncpoint.saga.journal import codec
 from tests.models.saga_simulation.checker import Checker
 from tests.models.saga_simulation.faults import Options
-from tests.models.saga_simulation.function import SimulatedFunction
+from tests.models.saga_simulation.function import FunctionBug, SimulatedFunction
 from tests.models.saga_simulation.on_call import OnCall, correct_rejected_mark
 from tests.models.saga_simulation.plans import Plan
 from tests.models.saga_simulation.services import Database, Services
@@ -66,8 +66,10 @@ class World:
         self.database = Database(self)
         self.services = Services(self)
         self.down_until = {"log": 0.0, "database": 0.0}
-        parks = options.rate("parking", 1.0) > 0.5
-        self.plan = Plan(Random(f"saga plan {options.seed}"), options.size, parks=parks)
+        draw = Random(f"saga plan {options.seed}")
+        self.plan = Plan(draw, options.size, parks=not options.compensates)
+        if options.rate("function-bug", 1.0) > 0.5:
+            self.plan.insert_bug(draw, lambda: self.healed)
         self.checkers: dict[RunId, Checker] = {}
         self._unstarted: dict[RunId, Checker] = {}
         self.owners: dict[RunId, MemberId] = {}
@@ -183,6 +185,8 @@ class World:
                     self.coverage["repeated a step"] += 1
                 case SagaParked(reason) if "ran out of attempts" in reason:
                     self.coverage["parked a step"] += 1
+                case SagaParked(reason) if FunctionBug.__name__ in reason:
+                    self.coverage["parked a function with a bug"] += 1
                 case SagaParked():
                     self.coverage["parked"] += 1
                 case CancelRequested(by):
@@ -246,7 +250,7 @@ class World:
             return interventions.skip(state, parked[0], "ada", "refunded by hand")
         if state.parked and roll < 0.5:
             return interventions.compensate(state, "ada", "nobody will mend it")
-        if parked:
+        if parked or FunctionBug.__name__ in state.parked:
             return interventions.resume(state, "ada", "mended")
         return InterventionResult("nothing to do")
 

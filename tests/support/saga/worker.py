@@ -34,6 +34,7 @@ from syncpoint.saga.core.model import (
     JournalEntry,
     OperationKind,
     SagaFinished,
+    SagaResumed,
     StepAbandoned,
     StepFailure,
     StepId,
@@ -90,11 +91,19 @@ class SimulatedWorker:
                 if self._chance.random() < crash_rate:
                     return None
                 self._clock_ms += self._chance.randrange(1000)
+                if "journal" not in self._open and self._core.journal_state.parked_steps:
+                    self._resume()
                 key = self._chance.choice(list(self._open))
                 ended = self._perform(self._core.step(self._open.pop(key)))
             return ended
         finally:
             self._function.drop()
+
+    def _resume(self) -> None:
+        """Resume the parked steps, as an operator does."""
+        entry = JournalEntry(WriterToken("0" * 16), self._clock_ms, (SagaResumed("ada", "fixed"),))
+        self._open["journal"] = EntryRecorded(len(self.journal), entry)
+        self.journal.append(entry)
 
     def _perform(self, actions: list[SagaAction]) -> SagaFinished | ReleaseSaga | None:
         pending = deque(actions)
@@ -110,8 +119,9 @@ class SimulatedWorker:
                     activation = ActivationCompleted(tuple(commands), self._function.outcome)
                     pending.extendleft(reversed(self._core.step(activation)))
                 case AppendEntry(number, events):
-                    assert number == len(self.journal)
-                    self.journal.append(JournalEntry(self._token, self._clock_ms, events))
+                    if number == len(self.journal):  # otherwise an operator has taken it
+                        self.journal.append(JournalEntry(self._token, self._clock_ms, events))
+                    assert number == len(self.journal) - 1
                     self._open["journal"] = EntryRecorded(number, self.journal[-1])
                 case CallStep(started, operation):
                     response = self._random_response(started.name, operation)

@@ -24,6 +24,10 @@ class Release(Enum):
     """Adds an unguarded step, which parks the children that are running."""
 
 
+class InspectionFailed(Exception):
+    """The declared error of a remote saga that takes work back."""
+
+
 SERVICES = ("shop", "stock")
 """Orders start in the first. The second exists if calls are remote, and each calls the other."""
 
@@ -40,8 +44,13 @@ class Process:
         self.refusal = Declined
         settings = Settings(drain_timeout=world.drain_timeout, saga_retention=world.retention)
         self.coordinator = Coordinator(f"memory:{name}", cluster="shop", settings=settings)
+        options = dict.fromkeys(
+            ("exhausted", "undeclared_errors") * world.compensates, "compensate"
+        )
         # A coordinator closes these in order, so either may outlive the other.
-        self.sagas = [Sagas(self.coordinator, service=service) for _ in range(world.sagas_objects)]
+        self.sagas = [
+            Sagas(self.coordinator, service=service, **options) for _ in range(world.sagas_objects)
+        ]
         for_orders, for_children = world.draw.sample(self.sagas * (3 - len(self.sagas)), 2)
         order_steps = Steps(self, for_orders)
         child_steps = order_steps if for_children is for_orders else Steps(self, for_children)
@@ -71,7 +80,11 @@ class Process:
                 self.begin_call(f"the compensation of {name}")
                 world.checker.take_back(name)
 
-            self.called = called
+            @for_children.saga
+            async def kept(name: str) -> None:
+                await child.function(name)
+
+            self.called, self.kept = called, kept
 
     def _define_called(self, sagas: Sagas) -> None:
         """Define the sagas that the other service calls."""
@@ -85,11 +98,15 @@ class Process:
         async def committed(name: str) -> None:
             await self.child.function(name)
 
-        @sagas.step(harmless=True)
+        @sagas.saga
+        async def kept(name: str) -> None:
+            await self.child.function(name)
+
+        @sagas.step(harmless=True, errors=(InspectionFailed,))
         async def inspect() -> None:
             if world.is_active("compensation") and world.draw.random() < 0.5:
                 world.count("a remote compensation failed")
-                raise RuntimeError("the inspection failed")
+                raise InspectionFailed
 
         @sagas.step(pivot=True)
         async def restock(name: str) -> None:
@@ -110,6 +127,9 @@ class Process:
         @sagas.remote(other, errors=(self.refusal,), pivot=True)
         async def committed(name: str) -> None: ...
 
+        @sagas.remote(other, errors=(self.refusal,))
+        async def kept(name: str) -> None: ...
+
         @sagas.remote(other)
         async def give_back(name: str) -> None: ...
 
@@ -120,6 +140,7 @@ class Process:
 
         self.called = called
         self.committed = committed
+        self.kept = kept
 
     def begin_call(self, text: str, is_late: bool = False) -> None:
         """Note the start of a step or a compensation. A killed process has no further effects."""
@@ -146,6 +167,8 @@ class Steps:
             process.begin_call(name, is_late)
             world.checker.apply_effect(saga, name)
             await asyncio.sleep(seconds)
+            world.raise_network_error(name)
+            world.raise_bug(saga, f"in {name}")
 
         async def undo(
             _: Unknown | None, saga: str, name: str, seconds: float, is_late: bool
@@ -192,12 +215,24 @@ class Steps:
             process.world.checker.apply_effect(saga, name)
             await asyncio.sleep(seconds)
 
+        @sagas.step(harmless=True)
+        async def lease(saga: str) -> None:
+            process.begin_call(f"lease of {saga}")
+            process.world.checker.leased.add(saga)
+
+        @sagas.step(harmless=True)
+        async def clean_up(saga: str) -> None:
+            process.begin_call(f"cleanup of {saga}")
+            process.world.checker.cleaned.add(saga)
+
         self.lookup, self.decline, self.pivot = lookup, decline, pivot
+        self.lease, self.clean_up = lease, clean_up
 
     def _define_children(self) -> None:
         process = self._process
 
-        @self._sagas.step(errors=(SagaCompensated,))
+        # The saga function catches `StepFailed`, for a child that has failed to compensate.
+        @self._sagas.step(errors=(SagaCompensated,), exhausted="compensate")
         async def delegate(saga: str, name: str, kind: str, is_late: bool) -> None:
             process.begin_call(f"{kind} {name}", is_late)
             child = process.child.detached() if kind == "detach" else process.child
@@ -216,8 +251,9 @@ class Steps:
         self, saga: str, actions: tuple[Action, ...], timeout: asyncio.Timeout | None = None
     ) -> None:
         """Execute statements, within a saga function."""
-        checker = self._process.world.checker
+        world, checker = self._process.world, self._process.world.checker
         for action in actions:
+            world.raise_bug(saga, f"before {action.name}")
             checker.timeouts[action.name] += [timeout] if timeout else []
             is_late = timeout is not None and timeout.expired()
             match action.kind:
@@ -227,6 +263,8 @@ class Steps:
                     await self.lookup(action.name, action.seconds, is_late)
                     if timeout is not None and timeout.expired():
                         checker.seen["a retriable step outlasted its timeout"] += 1
+                case "sleep" if self._has_cleanup(saga, action):
+                    await self._sleep_with_lease(saga, action.seconds)
                 case "sleep":
                     await asyncio.sleep(action.seconds)
                 case "decline":
@@ -247,10 +285,27 @@ class Steps:
                     with suppress(*[SagaCompensated, StepFailed] * action.is_optional):
                         await self.delegate(saga, action.name, action.kind, is_late)
 
+    def _has_cleanup(self, saga: str, action: Action) -> bool:
+        """Choose the last top-level sleep of some sagas."""
+        world = self._process.world
+        sleeps = [each for each in world.plans.by_saga[saga] if each.kind == "sleep"]
+        return action is sleeps[-1] and world.has_trait(f"cleanup of {saga}", 0.4)
+
+    async def _sleep_with_lease(self, saga: str, seconds: float) -> None:
+        self._process.world.checker.with_cleanup.add(saga)
+        try:
+            await self.lease(saga)
+            await asyncio.sleep(seconds)
+        finally:
+            await self.clean_up(saga)
+
     async def _call_child(self, action: Action) -> None:
         process = self._process
+        function = process.committed if action.kind == "commit" else process.called
+        if action.kind == "await" and process.world.has_trait(f"kept {action.name}", 0.4):
+            function = process.kept  # it has no compensation
         try:
-            await (process.committed if action.kind == "commit" else process.called)(action.name)
+            await function(action.name)
         except (SagaCompensated, process.refusal) as error:
             if process.world.mode == "remote":
                 process.world.checker.check_refusal(action.name, isinstance(error, process.refusal))

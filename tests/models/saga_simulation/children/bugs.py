@@ -5,20 +5,26 @@ from __future__ import annotations
 import secrets
 from typing import Any
 
+from msgspec.structs import replace
+
 from syncpoint import Sagas, TransactionError
 from syncpoint.saga.core import protocol
 from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.core.protocol import SagaStateMachine
-from syncpoint.saga.core.state import ChildSagaState
+from syncpoint.saga.core.state import ChildSagaState, SagaJournalState
+from syncpoint.saga.definition.options import StepOptions
+from syncpoint.saga.replay import runner
 from syncpoint.saga.serialization.exceptions import DeclaredErrorCodec
 from syncpoint.saga.worker import handle, starter
 from syncpoint.saga.worker.child_sagas import child_calls, children
 from syncpoint.saga.worker.runtime import SagaRuntime
+from syncpoint.saga.worker.steps import failure_rules
 from syncpoint.saga.worker.steps.step_context import StepContext
 from tests.models.saga_simulation.planting import Bug
 
 _abandon, _apply, _link = SagaStateMachine._abandon, ChildSagaState.apply, starter.link_to_parent
 _remote = Sagas.remote
+_to_policy = StepOptions.to_policy
 
 
 def _abandon_without_deferring(self: Any, *args: Any) -> Any:
@@ -53,6 +59,14 @@ def _declare_without_pivot(self: Any, service: str, **options: Any) -> Any:
 
 async def _keep_first_id(journal: Any, remote: Any, call: str) -> str:
     return f"{call}:0"
+
+
+def _compensate_when_exhausted(self: Any, **options: Any) -> Any:
+    return _to_policy(replace(self, exhausted="compensate"), **options)
+
+
+def _list_without_cleanup(self: Any) -> Any:
+    return [*self.skipped, *self.children.skipped]
 
 
 REMOTE_BUGS = {
@@ -95,12 +109,37 @@ CALL_BUGS = {
         "a called child that completes although its call was cancelled is undone",
         ((child_calls.ChildCall, "_find_result", _find_no_result),),
     ): "effects",
+    Bug(
+        "kept-child-is-hidden",
+        "a completed child without a compensation parks its parent's compensation",
+        ((children, "find_effect", lambda *args, **options: ""),),
+    ): "effects",
 }
 """The bugs that need a world in which saga functions call their children."""
 
 BUGS = {
     **REMOTE_BUGS,
     **CALL_BUGS,
+    Bug(
+        "step-bug-compensates",
+        "by default an undeclared exception of a step parks the saga",
+        ((StepOptions, "to_policy", _compensate_when_exhausted),),
+    ): "health",
+    Bug(
+        "function-bug-compensates",
+        "by default an undeclared exception of a saga function parks the saga",
+        ((runner, "is_undeclared", lambda error, codecs: False),),
+    ): "health",
+    Bug(
+        "network-error-parks",
+        "a step is retried after a network error",
+        ((failure_rules, "is_network_error", lambda error: False),),
+    ): "parking",
+    Bug(
+        "skipped-cleanup-is-hidden",
+        "a saga that has skipped a step in `finally` is not compensated",
+        ((SagaJournalState, "list_skipped", _list_without_cleanup),),
+    ): "effects",
     Bug(
         "cancellation-is-lost",
         "a cancellation during a retriable step is raised at the task's next wait",

@@ -14,6 +14,7 @@ from syncpoint.saga.core.state import SagaJournalState, StepState
 INVARIANTS = {
     "cancellation": "no step starts within a timeout that has expired",
     "health": "a saga or a step is undone only for a reason in the application or from an operator",
+    "parking": "a step is parked only after a bug",
     "disclosure": "a saga fails to compensate exactly if it, or a child that it undid, left work",
     "order": "children end before their parent compensates",
     "effects": "the remaining effects match the saga's final state",
@@ -41,6 +42,11 @@ class Checker:
         declined: The sagas whose step `decline` has run.
         stopped: The sagas that an operator has cancelled or terminated, or whose step one failed.
         overruled: The sagas in which an operator has skipped or marked a compensation.
+        buggy: The sagas that have hit a bug, which is no reason to compensate them.
+        excused: The sagas that have hit a bug under the options "compensate".
+        with_cleanup: The sagas whose function has entered a `try` with a step in `finally`.
+        leased: The sagas whose step in that `try` has run.
+        cleaned: The sagas whose step in that `finally` has run.
         timeouts: By action, the enclosing timeout in each execution of its saga function.
         seen: How often each scenario was reached.
     """
@@ -54,6 +60,11 @@ class Checker:
         self.stopped: set[str] = set()
         self.overruled: set[str] = set()
         self.purged: set[str] = set()
+        self.buggy: set[str] = set()
+        self.excused: set[str] = set()
+        self.with_cleanup: set[str] = set()
+        self.leased: set[str] = set()
+        self.cleaned: set[str] = set()
         self._taken_back: dict[str, str] = {}
         self.timeouts: dict[str, list[asyncio.Timeout]] = defaultdict(list)
         self._detached = detached
@@ -74,6 +85,10 @@ class Checker:
             for child, (parent, link) in self._parents.items()
             if child in self.list_unfinished() and link.step in self.states[parent].open
         ]
+
+    def is_kept(self, child: str) -> bool:
+        """Return whether a saga was called as a child that has no compensation."""
+        return child in self._parents and self._parents[child][1].function == "kept"
 
     def apply_effect(self, saga: str, name: str) -> None:
         self.effects[saga].add(name)
@@ -150,19 +165,22 @@ class Checker:
         for step in state.steps.values():
             if step.failure is not None and step.declared is None and step.compensation is not None:
                 self._check_failure(saga, step)
+        for step in state.parked_steps:
+            if saga not in self.buggy:
+                self.report("parking", f"{step.id} of {saga} is parked because of {step.failure}")
         if state.done is not None:
             self._check_end(saga, state.done.state)
 
     def _check_failure(self, saga: str, step: StepState) -> None:
         """Check a step that is undone after a failure, which its saga function may catch."""
         is_stopped = self._is_interrupted(step) or self.states[saga].cause or saga in self.stopped
-        if not is_stopped and get_action_name(step) not in self._failed:
+        if not (is_stopped or saga in self.excused or get_action_name(step) in self._failed):
             self.report("health", f"{step.id} of {saga} is undone because of {step.failure}")
 
     def _has_reason_to_compensate(self, saga: str) -> bool:
         children = (self.states[link.saga].state for link in self._list_attached(saga))
         return (
-            saga in self.declined | self.stopped | self.overruled
+            saga in self.declined | self.excused | self.stopped | self.overruled
             or any(state in (SagaState.COMPENSATING, SagaState.COMPENSATED) for state in children)
             or self._has_failed_descendant(saga)
             or self._is_unwanted(saga)
@@ -212,7 +230,9 @@ class Checker:
     def _check_end(self, saga: str, outcome: SagaState) -> None:
         self._count_end(saga, outcome)
         if outcome is SagaState.FAILED_TO_COMPENSATE:
-            if not (saga in self.stopped | self.overruled or self._has_failed_descendant(saga)):
+            lacks_cleanup = saga in self.with_cleanup - self.cleaned
+            is_overruled = saga in self.stopped | self.overruled
+            if not (is_overruled or lacks_cleanup or self._has_failed_descendant(saga)):
                 self.report("disclosure", f"{saga} is {outcome}, although nothing failed")
             return
         state = self.states[saga]
@@ -230,6 +250,11 @@ class Checker:
                 is_kept = link.saga not in self._taken_back
                 if is_kept == state.steps[link.step].undone:
                     self.report("effects", f"{saga} is {outcome}; {link.saga} is kept: {is_kept}")
+            is_undone = state.steps[link.step].undone and saga not in self.overruled
+            if self.is_kept(link.saga) and is_completed and is_undone and self.effects[link.saga]:
+                self.report("effects", f"{saga} is {outcome}, but the work of {link.saga} stays")
+        if saga in self.leased - self.cleaned:
+            self.report("effects", f"{saga} is {outcome} without its step in `finally`")
         expected = {
             get_action_name(step)
             for step in state.steps.values()
@@ -244,6 +269,12 @@ class Checker:
     def _count_end(self, saga: str, outcome: SagaState) -> None:
         state, seen = self.states[saga], self.seen
         seen[f"{'a child' if saga in self._parents else 'an order'} was {outcome}"] += 1
+        if saga in self.buggy:
+            seen[f"a saga with a bug was {outcome}"] += 1
+        if saga in self.excused:
+            seen[f"a saga that compensates on bugs was {outcome}"] += 1
+        if saga in self.leased - self.cleaned:
+            seen["a saga ended without its cleanup"] += 1
         if saga in self._parents and self._parents[saga][1].function == "committed":
             seen[f"a remote pivot was {outcome}"] += 1
         for child in self._list_undone(saga):
@@ -252,6 +283,8 @@ class Checker:
             seen[f"a parent undid a {'purged ' * is_purged}child that was {ended}"] += 1
             if ended is SagaState.FAILED_TO_COMPENSATE and state.cause is None:
                 seen["a function returned after its child failed to compensate"] += 1
+            if self.is_kept(child) and ended is SagaState.COMPLETED:
+                seen["a parent could not undo a completed child"] += 1
             if self._parents[child][0] != saga:
                 seen["a parent undid the child of a completed child"] += 1
         for link in state.children.links.values():

@@ -42,10 +42,15 @@ class OnCall:
 
     async def _resolve(self, saga: str) -> None:
         state, world = self.world.checker.states[saga], self.world
-        parked = [step for step in state.steps_to_undo() if step.is_parked]
-        if parked and world.is_broken(get_action_name(parked[0])):
+        parked = [step for step in state.steps_to_undo() if step.is_parked and step.compensation]
+        if parked and world.checker.is_kept(get_action_name(parked[0])):
+            await self._apply("skip", saga)
+        elif parked and world.is_broken(get_action_name(parked[0])):
             await self._apply(world.draw.choice(["skip", "skip", "succeed"]), saga)
-        elif parked or state.parked:
+        elif saga in world.checker.buggy - world.repaired and world.draw.random() < 0.3:
+            await self._apply("cancel", saga)
+        elif parked or state.parked or state.parked_steps:
+            world.repaired.add(saga)
             await self._apply("resume", saga)
 
     async def _apply(self, action: str, saga: str) -> None:
@@ -65,7 +70,7 @@ class OnCall:
 
     def _choose(self, action: str, saga: str, state: SagaJournalState) -> InterventionResult:
         active = marks.list_active_steps(state)
-        parked = [step for step in active if step.is_parked]
+        parked = [step for step in active if step.is_parked and step.compensation]
         # The saga would be parked forever if a step failed after the pivot.
         running = [step for step in active if not (step.compensation or state.pivot)]
         match action:

@@ -87,6 +87,12 @@ class World:
         self.plans = Plans(draw, has_remote_pivots=mode == "remote")
         self.checker = Checker(self.plans.detached)
         self.faults = [fault for fault in FAULTS if draw.random() < 0.45]
+        if self.has_trait("bug", 0.45):
+            self.faults.append("bug")
+        self.compensates = self.has_trait("compensate", 0.2)
+        """True if `exhausted` and `undeclared_errors` are "compensate" instead of the default."""
+        self.repaired: set[str] = set()
+        """The sagas whose bugs an operator has repaired."""
         self.sagas_objects = draw.randint(1, 2) if mode == "steps" else 1
         self.drain_timeout = draw.choice([0.05, 1.0])
         self.retention = 0.5 if "purge" in self.faults else 86_400.0
@@ -95,6 +101,7 @@ class World:
         self.older_than_release: set[str] = set()
         """The sagas that the incompatible release cannot replay."""
         self._processes: list[Process] = []
+        self._failed: set[str] = set()
         self._started = 0
         self._release = Release.FIRST
         self._members: dict[Any, Any] = {}
@@ -119,6 +126,22 @@ class World:
 
     def is_active(self, fault: str) -> bool:
         return fault in self.faults and not self.is_healed
+
+    def has_trait(self, trait: str, share: float) -> bool:
+        """Make a choice that is the same at every call, and leaves all other choices unchanged."""
+        return Random(f"{self.seed} {trait}").random() < share
+
+    def raise_bug(self, saga: str, place: str) -> None:
+        """Raise an undeclared exception if this place has a bug that is not repaired yet."""
+        if self.is_active("bug") and saga not in self.repaired and self.has_trait(place, 0.08):
+            (self.checker.excused if self.compensates else self.checker.buggy).add(saga)
+            raise KeyError(place)
+
+    def raise_network_error(self, action: str) -> None:
+        """Fail the first attempt of some steps, as an outage does."""
+        if self.is_active("bug") and action not in self._failed and self.has_trait(action, 0.1):
+            self._failed.add(action)
+            raise ConnectionError(action)
 
     def is_broken(self, action: str) -> bool:
         """Return whether the compensation of an action fails. Half of those never recover."""
