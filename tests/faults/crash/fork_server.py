@@ -107,6 +107,7 @@ class ForkServer:
     """
 
     def __init__(self, directory: Path, release: str = "") -> None:
+        self.release = release
         self._errors = directory / "stderr"
         self._python = [sys.executable]
         self._variables = None

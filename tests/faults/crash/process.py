@@ -33,6 +33,7 @@ from syncpoint.kafka import Kafka
 from syncpoint.mysql import MySQL
 from syncpoint.postgres import PostgreSQL
 from tests.faults.crash import (
+    booking_planted_bugs,
     fault_injection,
     kafka_planted_bugs,
     mysql_planted_bugs,
@@ -82,6 +83,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """The accounts of a customer; or orders, of which `occurrence` are placed at once."""
     aimed_aborts: float = 0.0
     """The share of the orders' transactional steps that get an `abort()` aimed at their commit."""
+    release: str = ""
+    """The earlier release on which the orders run, if any."""
     by_hand: bool = False
     """Whether to roll back the branch in `accounts` manually once the commit is recorded."""
     page: int = 0
@@ -118,7 +121,7 @@ def run(plan: Plan, wire: ControlChannel) -> None:
     """Run the plan's role in this process."""
     if plan.planted:
         bugs = planted_bugs.PLANTED | kafka_planted_bugs.PLANTED | mysql_planted_bugs.PLANTED
-        bugs[plan.planted].plant()
+        (bugs | booking_planted_bugs.PLANTED)[plan.planted].plant()
     if plan.page:
         vars(base)["PAGE_SIZE"] = plan.page
     if plan.way is Scenario.ONE_PHASE:  # on a slow machine it would be listed, and then prepared

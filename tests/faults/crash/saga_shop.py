@@ -28,6 +28,7 @@ from syncpoint.postgres import PostgreSQL
 from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.handles import Handle
 from syncpoint.saga.worker import ownership
+from tests.faults.crash import bookings
 from tests.faults.timing import pace
 from tests.faults.torture.commit_races import CommitAborter
 
@@ -196,9 +197,13 @@ class ShopWithChildren(Shop):
             await sagas.event("continue")
             await self._finish(saga, False)
 
-        @sagas.step(harmless=True, errors=(SagaCompensated,))
+        @sagas.step(errors=(SagaCompensated,))
         async def await_child(child: str) -> None:
             await self.order.with_id(child)(child, is_declined(child))
+
+        @await_child.compensation
+        async def keep_child(result: Unknown | None, child: str) -> None:
+            """Accept that a child which has paid and shipped stays completed."""
 
         @sagas.step(transactional=True)
         async def start_attached(saga: str, child: str) -> None:
@@ -237,8 +242,8 @@ class ContestedShop(ShopWithChildren):
     """Aims `abort()` at the commits of some transactional steps, and reports what it returned."""
 
     def __init__(self, plan: Plan, wire: ControlChannel) -> None:
-        if plan.aimed_aborts:  # a step that loses the race must not fail its saga
-            self.retries = {"attempts": 20, "backoff": 0.01}
+        if plan.aimed_aborts:  # a step that loses the race is retried, in 0.9.0 only on request
+            self.retries = {"backoff": 0.01} | ({"attempts": 20} if plan.release else {})
         super().__init__(plan.log, plan.accounts, plan.ledger, Settings().sweep_interval)
         self._share = plan.aimed_aborts
         self.aborter = CommitAborter(
@@ -383,12 +388,13 @@ class BusyShop(Shop):
 
 
 async def place_many(plan: Plan, wire: ControlChannel) -> None:
-    """Place the orders of `many`, and report each outcome.
+    """Place the orders and bookings of `many`, and report each outcome.
 
     Placing them again after a crash attaches to the existing sagas. Until the test sends a line,
     the process also recovers other sagas, at the default interval.
     """
     shop = ReadingShop(plan, wire)
+    hotel = bookings.Bookings(shop.sagas, plan.ledger)
     orders = iter(plan.many)
 
     async def wait_for_state(handle: Handle[Any]) -> SagaState:
@@ -400,6 +406,10 @@ async def place_many(plan: Plan, wire: ControlChannel) -> None:
 
     async def customer() -> None:
         for name in orders:
+            if name.startswith(bookings.PREFIX):
+                await hotel.place(name)
+                wire.send_line("told", name, await shop.sagas.handle(name).status())
+                continue
             saga = shop.parent_order if list_children(name) else shop.order
             if has_receipt(name):
                 saga = shop.order_with_receipt
@@ -410,7 +420,7 @@ async def place_many(plan: Plan, wire: ControlChannel) -> None:
                 await shop.sagas.handle(RECEIPT_PREFIX + name).result()
             wire.send_line("told", name, state)  # last, because the order is then not placed again
 
-    async with shop.open_readers(), shop.coordinator:
+    async with shop.open_readers(), hotel.follow_repairs(), shop.coordinator:
         wire.send_line("open", shop.coordinator.engine().member)
         async with asyncio.TaskGroup() as customers:
             for _ in range(plan.occurrence):

@@ -14,12 +14,15 @@ import pytest
 
 from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.worker.steps.step_context import StepContext
+from tests.faults.crash.booking_planted_bugs import PLANTED
+from tests.faults.crash.bookings import Script
 from tests.faults.crash.fork_server import ForkedProcess
 from tests.faults.crash.harness import CrashHarness
 from tests.faults.crash.matrix import Scenario
 from tests.faults.crash.process import Plan
 from tests.faults.crash.saga_shop import EFFECTS, Shop, read_effects
 from tests.faults.torture import sagas
+from tests.faults.torture.booking_evidence import check_bookings
 from tests.faults.torture.fleet import start_log
 from tests.faults.torture.saga_evidence import check, check_aborts
 from tests.support.marks import long
@@ -146,6 +149,31 @@ async def test_saga_torture_completes_all_sagas(crash_harness: CrashHarness) -> 
     predecessors = {read.predecessor for order in orders for read in order.reads}
     handoffs = {"start_attached", "enqueue_receipt", "confirm_receipt"}
     assert predecessors == {"invoice", "pay", "credit", *handoffs}
+
+
+async def run_bookings(harness: CrashHarness, *, kills: int = 0, planted: str = "") -> list[str]:
+    """Run each script once in every process, and return the violations."""
+    log, processes = harness.new_log(), 2 if kills else 1
+    count = len(Script)
+    load = sagas.Load(0, kills, processes, count, bookings=count * processes, planted=planted)
+    await sagas.run(harness, log, load)
+    return check_bookings(await sagas.read_bookings(harness, log, load))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kills", [0, 3])
+async def test_bookings_are_compensated_only_on_purpose_and_leave_no_effect(
+    crash_harness: CrashHarness, kills: int
+) -> None:
+    assert await run_bookings(crash_harness, kills=kills) == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("bug", PLANTED)
+async def test_booking_checks_detect_planted_bug(crash_harness: CrashHarness, bug: str) -> None:
+    violations = await run_bookings(crash_harness, planted=bug)
+    for name, script in PLANTED[bug].found_by:
+        assert any(v.startswith(name) and f"({script})" in v for v in violations), violations
 
 
 @pytest.mark.long

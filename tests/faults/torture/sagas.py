@@ -9,6 +9,10 @@ and replaced. Some transactional steps get an `abort()` aimed at their commit, a
 PostgreSQL log are slow for half of the time. Some second phases are slow or fail, and the successor
 of each commit must still see its rows (I13).
 
+For every ten orders there is a booking of `tests.faults.crash.bookings`, with a bug, a slow thread
+or work that cannot be undone. It must be compensated only on purpose, and no effect may outlive
+that. 0.9.0 promises neither, so it gets no bookings.
+
 The exit code is 1 unless every saga ends in the expected state, as reported to its callers, with
 the effects that `tests.faults.crash.saga_shop` checks, and the data agrees with every `abort()`.
 It is also 1 if the 99th percentile of the time from a kill to the takeover exceeds three seconds.
@@ -24,7 +28,7 @@ import signal
 import sys
 import tempfile
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
@@ -36,6 +40,7 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.model import TransactionId, id_time_ms
 from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.journal.codec import DELIVERY_FUNCTION
+from tests.faults.crash import bookings
 from tests.faults.crash.fork_server import ForkedProcess, ForkServer
 from tests.faults.crash.harness import CrashHarness, two_servers
 from tests.faults.crash.process import Plan
@@ -51,6 +56,7 @@ from tests.faults.crash.saga_shop import (
     read_effects,
 )
 from tests.faults.timing import pace
+from tests.faults.torture.booking_evidence import Booking, Row, check_bookings, read_ending
 from tests.faults.torture.commit_races import describe_aimed_aborts, slow_flushes
 from tests.faults.torture.fleet import start_log
 from tests.faults.torture.network import Network
@@ -73,6 +79,7 @@ from tests.faults.torture.takeover import percentile
 from tests.support.servers.postgres import query
 
 PAGE = 500
+ORDERS_PER_BOOKING = 10
 FLUSH_PHASE_SECONDS = 3.0
 SECOND_PHASE_SHARE = 0.1
 SECOND_PHASE_SECONDS = (0.2, 0.5, 1.0)
@@ -90,10 +97,27 @@ class Load(msgspec.Struct, frozen=True):
     seed: int = 1
     aimed_aborts: float = 0.0
     """The share of transactional steps that get an `abort()` aimed at their commit."""
+    bookings: int = 0
+    planted: str = ""
+    """A bug to plant in the processes."""
 
     def list_orders(self, slot: int) -> list[str]:
         """Return the orders that the processes of a slot place."""
         return [f"order-{slot}-{number}" for number in range(slot, self.sagas, self.processes)]
+
+    def list_bookings(self, slot: int) -> list[str]:
+        """Return the bookings that the processes of a slot place."""
+        numbers = range(slot, self.bookings, self.processes)
+        return [f"{bookings.PREFIX}-{slot}-{number}" for number in numbers]
+
+    def list_work(self, slot: int) -> list[str]:
+        """Return a slot's orders, with its bookings spread evenly among them."""
+        shares = {
+            name: index / len(names)
+            for names in (self.list_orders(slot), self.list_bookings(slot))
+            for index, name in enumerate(names)
+        }
+        return sorted(shares, key=shares.__getitem__)
 
     def list_sagas(self) -> list[str]:
         """Return the ids of all orders and children."""
@@ -137,7 +161,7 @@ class WorkerPool:
 
     async def _run_slot(self, slot: int) -> None:
         """Keep a slot's process running, until one has no orders left."""
-        orders = self._load.list_orders(slot)
+        orders = self._load.list_work(slot)
         while True:
             process = await self._harness.nursery.start(
                 Plan(
@@ -146,6 +170,8 @@ class WorkerPool:
                     many=tuple(name for name in orders if name not in self.reported),
                     occurrence=self._load.at_once,
                     aimed_aborts=self._load.aimed_aborts,
+                    planted=self._load.planted,
+                    release=self._harness.nursery.release,
                     **self._urls,
                 )
             )
@@ -194,7 +220,7 @@ class WorkerPool:
             await pace(FLUSH_PHASE_SECONDS)
 
     async def _kill_now_and_then(self) -> None:
-        sagas = len(self._load.list_sagas())
+        sagas = len(self._load.list_sagas()) + self._load.bookings
         for number in range(1, self._load.kills + 1):
             due = number * sagas // (self._load.kills + 1)
             async with self._progress:
@@ -214,10 +240,12 @@ async def run(
 ) -> tuple[list[Order], list[Kill], list[AimedAbort]]:
     """Run the workload, and return the final orders, the kills and the aimed aborts."""
     for url in harness.direct.values():
-        query(url, "DROP TABLE IF EXISTS effect, contested, handoff")
+        query(url, "DROP TABLE IF EXISTS effect, contested, handoff, booking, repair")
         query(url, EFFECTS)
         query(url, CONTESTED)
         query(url, HANDOFFS)
+        query(url, bookings.TABLE)
+        query(url, bookings.REPAIRS)
         query(url, "CREATE INDEX ON effect (saga)")
         query(url, "CREATE INDEX ON handoff (saga)")
     shop = Shop(log, **harness.direct)
@@ -258,6 +286,21 @@ def _read_aborts(harness: CrashHarness, workers: WorkerPool) -> list[AimedAbort]
     ]
 
 
+async def read_bookings(harness: CrashHarness, log: str, load: Load) -> list[Booking]:
+    """Return the bookings of a finished run."""
+    rows: dict[str, list[Row]] = defaultdict(list)
+    statement = "SELECT saga, what, process FROM booking ORDER BY position"
+    for saga, what, process in query(harness.direct["ledger"], statement):
+        rows[saga].append(Row(what, process))
+    found = []
+    async with open_journals(Shop(log, **harness.direct).coordinator) as sagas:
+        for slot in range(load.processes):
+            for name in load.list_bookings(slot):
+                entries = await sagas.entries(await sagas.journal.find_saga(name))
+                found.append(Booking(name, read_ending(entries), tuple(rows[name])))
+    return found
+
+
 async def _orders(
     harness: CrashHarness, coordinator: Coordinator, workers: WorkerPool
 ) -> list[Order]:
@@ -271,6 +314,9 @@ async def _orders(
                 name = run.start.saga
                 if name.startswith(RECEIPT_PREFIX) or run.start.definition == DELIVERY_FUNCTION:
                     continue  # the order's caller has awaited the receipt's result
+                if run.start.definition.startswith(bookings.PREFIX):
+                    workers.reported.pop(name, None)
+                    continue
                 entries = await sagas.entries(run)
                 end, slot = final_state(entries), int(name.split("-")[1])
                 began_ms = id_time_ms(TransactionId(run.start.run))
@@ -340,7 +386,7 @@ def main() -> int:
     options = vars(parser.parse_args())
     log_kind = options.pop("log")
     release = options.pop("release")
-    load = Load(**options)
+    load = Load(**options, bookings=0 if release else options["sagas"] // ORDERS_PER_BOOKING)
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="syncpoint-")))
         servers = stack.enter_context(two_servers())
@@ -350,9 +396,13 @@ def main() -> int:
         started = time.monotonic()
         orders, kills, aborts = asyncio.run(run(harness, log, load))
         violations = check(orders) + check_aborts(aborts) + check_takeovers(orders)
+        booked = asyncio.run(read_bookings(harness, log, load))
+        violations += check_bookings(booked)
         if len(orders) != len(load.list_sagas()):
             violations.append(f"the log has {len(orders)} sagas, not {len(load.list_sagas())}")
         print(summary(orders, kills, time.monotonic() - started))
+        parked = sum(bool(booking.ending.has_parked) for booking in booked)
+        print(f"{len(booked):,} bookings, of which {parked:,} were parked")
         print(describe_aimed_aborts(Counter(abort.status for abort in aborts)))
         print("\n".join(violations[:50]) or "Nothing was wrong.")
         return int(bool(violations))

@@ -18,7 +18,9 @@ from syncpoint.saga.core.model import (
     SagaState,
     WriterToken,
 )
+from tests.faults.crash.bookings import Script
 from tests.faults.crash.saga_shop import COMPENSATED, COMPLETED, Effects
+from tests.faults.torture.booking_evidence import EXPECTED, Booking, Row, check_bookings
 from tests.faults.torture.saga_evidence import (
     AimedAbort,
     Kill,
@@ -110,6 +112,24 @@ def test_abort_checker_accepts_statuses_that_match_data() -> None:
 )
 def test_abort_checker_detects_wrong_status(status: str, databases: tuple[str, ...]) -> None:
     assert check_aborts([AimedAbort("1", status, databases)])
+
+
+@pytest.mark.parametrize(
+    ("rows", "violated"),
+    [
+        ("start:1 book:1 unbook:1", []),
+        ("start:1 unbook:2", []),  # the first process was killed
+        ("start:1 unbook:2 book:1", []),  # a process cannot wait for another's thread
+        ("start:1 book:1", ["effect"]),
+        ("start:1 unbook:1 book:1", ["effect", "thread"]),
+        ("start:1 start:1 book:1 book:1 unbook:1", ["thread"]),
+    ],
+)
+def test_booking_checker_judges_order_of_effects(rows: str, violated: list[str]) -> None:
+    script = Script.CANCELLED_SLOW_THREAD
+    parsed = tuple(Row(row[:-2], int(row[-1])) for row in rows.split())
+    booking = Booking(f"booking-0-{list(Script).index(script)}", EXPECTED[script], parsed)
+    assert [found.partition(":")[0] for found in check_bookings([booking])] == violated
 
 
 def journal(*events: tuple[int, JournalEvent]) -> list[JournalEntry]:
