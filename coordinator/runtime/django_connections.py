@@ -23,7 +23,7 @@ def list_connections() -> list[Any]:
     return list(connections.all(initialized_only=True))
 
 
-def call_on_commit(callback: Callable[[], object]) -> object:
+def call_on_commit(callback: Callable[[], Any]) -> Any:
     """Run an `on_commit` callback of a global transaction, which plain blocks may surround."""
     token = callback_depths.set(
         {each.alias: len(each.atomic_blocks) for each in list_connections()}
