@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Collection, Iterable, Iterator
-from typing import TypeVar
+from typing import TypeVar, cast
 
 _T = TypeVar("_T")
 
@@ -40,7 +40,7 @@ def find_class(
     `namesakes` are the qualified names of classes that are known to be different ones.
     """
     if (loaded := get_loaded_class(qualified)) is not None and issubclass(loaded, tuple(bases)):
-        return loaded
+        return cast("type[_T]", loaded)
     name = get_short_name(qualified)
     similar = [cls for cls in list_subclasses(bases) if cls.__qualname__.split(".")[-1] == name]
     matches = [cls for cls in similar if qualify(cls) == qualified]

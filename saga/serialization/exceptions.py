@@ -41,8 +41,8 @@ from .pydantic_errors import (
     read_validation_error,
     write_validation_error,
 )
-from .snapshot_reader import SnapshotReader
-from .snapshot_writer import SnapshotWriter, list_attributes
+from .snapshot_reader import ErrorPartReader
+from .snapshot_writer import ErrorPartWriter, list_attributes
 from .snapshots import COLLECTION_TYPES, SCALAR_TYPES, ObjectSnapshot, Snapshot, TextSnapshot
 from .unrecorded import UnrecordedValue, UseReporter
 from .values import MAX_VALUE_BYTES
@@ -147,7 +147,7 @@ def from_payload(
         return read_validation_error(kind, _snapshot_decoder.decode(state), report)
     annotations = _annotations(kind)
 
-    def read(reader: SnapshotReader, key: str, data: msgspec.Raw) -> Any:
+    def read(reader: ErrorPartReader, key: str, data: msgspec.Raw) -> Any:
         path = f"{kind.__name__}.args[{key}]" if key.isdigit() else f"{kind.__name__}.{key}"
         annotation = annotations.get(key)
         if (snapshot := payload.snapshots.get(key)) is not None:
@@ -157,7 +157,7 @@ def from_payload(
             return reader.read(TextSnapshot(msgspec.json.decode(data)), path)
         return _decode_part(data, payload.kinds.get(key, ""), annotation)
 
-    return SnapshotReader(report).build_error(
+    return ErrorPartReader(report).build_error(
         kind,
         lambda reader: [read(reader, str(index), data) for index, data in enumerate(payload.args)],
         lambda reader: {name: read(reader, name, data) for name, data in payload.fields.items()},
@@ -182,7 +182,7 @@ def _to_part(error: Exception, key: str, value: object, annotation: Any) -> _Par
     is_message = type(value) is str and value in get_error_message(error)
     if part is not None and is_exact and (is_message or not is_foreign):
         return part
-    writer = SnapshotWriter(error)
+    writer = ErrorPartWriter(error)
     snapshot = writer.write(value, is_named_secret=is_secret(key, value))
     if part is not None and is_exact and not writer.has_masked:
         return part

@@ -9,8 +9,8 @@ from typing import Any
 from syncpoint.coordinator.passwords import is_secret
 
 from .class_names import qualify
-from .snapshot_reader import SnapshotReader
-from .snapshot_writer import SnapshotWriter
+from .snapshot_reader import ErrorPartReader
+from .snapshot_writer import ErrorPartWriter
 from .snapshots import Snapshot, TextSnapshot
 from .unrecorded import UnrecordedValue, UseReporter
 
@@ -38,16 +38,16 @@ def write_validation_error(error: Any) -> Snapshot:
         if hides_input or any(map(is_secret, line["loc"])):
             line["input"] = omitted
         line["loc"] = [[part] for part in line["loc"]]  # a pair would be masked like a header
-    if isinstance(snapshot := SnapshotWriter(error).write(state), TextSnapshot):
+    if isinstance(snapshot := ErrorPartWriter(error).write(state), TextSnapshot):
         for line in lines:
             line["input"] = omitted
-        snapshot = SnapshotWriter(error).write(state)
+        snapshot = ErrorPartWriter(error).write(state)
     return snapshot
 
 
 def read_validation_error(cls: Any, snapshot: Snapshot, report: UseReporter | None) -> Exception:
     """Rebuild an error that `write_validation_error` has recorded."""
-    state = SnapshotReader(report, is_printable=True).read(snapshot, "ValidationError")
+    state = ErrorPartReader(report, is_printable=True).read(snapshot, "ValidationError")
     lines = [_to_line(cls, line) for line in state["lines"]]
     error: Exception = cls.from_exception_data(
         state["title"], lines, hide_input=state["hides_input"]

@@ -35,7 +35,7 @@ _T = TypeVar("_T")
 _E = TypeVar("_E", bound=BaseException)
 
 
-class SnapshotReader(msgspec.Struct, frozen=True):
+class ErrorPartReader(msgspec.Struct, frozen=True):
     """Restores snapshots. A value that cannot be restored becomes an `UnrecordedValue`.
 
     Attributes:
@@ -67,20 +67,20 @@ class SnapshotReader(msgspec.Struct, frozen=True):
     def build_error(
         self,
         cls: type[_E],
-        read_args: Callable[[SnapshotReader], list[Any]],
-        read_attributes: Callable[[SnapshotReader], dict[str, Any]],
+        read_args: Callable[[ErrorPartReader], list[Any]],
+        read_attributes: Callable[[ErrorPartReader], dict[str, Any]],
         *,
         can_skip_new: bool = True,
     ) -> _E:
         """Create an exception without `__init__`, which may take other arguments than `args`."""
-        args = read_args(SnapshotReader(self.report, self.annotated, (*self.errors, None), True))
+        args = read_args(ErrorPartReader(self.report, self.annotated, (*self.errors, None), True))
         try:
             error = cls.__new__(cls, *args)
         except TypeError:
             if not can_skip_new:
                 raise
-            error = Exception.__new__(cls)  # type: ignore[type-var]
-        reader = SnapshotReader(self.report, self.annotated, (*self.errors, error))
+            error = Exception.__new__(cls)
+        reader = ErrorPartReader(self.report, self.annotated, (*self.errors, error))
         for name, value in {"args": tuple(args), **read_attributes(reader)}.items():
             member = getattr(cls, name, None)
             if isinstance(member, property) and member.fset is None:
@@ -99,10 +99,10 @@ class SnapshotReader(msgspec.Struct, frozen=True):
                 return msgspec.convert(value, SCALAR_TYPES[kind])
             case CollectionSnapshot(kind, items):
                 # A placeholder cannot be hashed, and trying it must not count as a use.
-                reader = SnapshotReader(None, self.annotated) if kind.endswith("set") else self
+                reader = ErrorPartReader(None, self.annotated) if kind.endswith("set") else self
                 return COLLECTION_TYPES[kind](reader._read_items(items, path))
             case DictSnapshot(pairs):
-                keys = [SnapshotReader(None, self.annotated).read(key, path) for key, _ in pairs]
+                keys = [ErrorPartReader(None, self.annotated).read(key, path) for key, _ in pairs]
                 return {
                     key: self.read(item, f"{path}[{key!r}]")
                     for key, (_, item) in zip(keys, pairs, strict=True)
@@ -168,7 +168,7 @@ class SnapshotReader(msgspec.Struct, frozen=True):
 class RecordedObject(UnrecordedValue):
     """An object of which some attributes were recorded. Any other use is rejected."""
 
-    def __init__(self, snapshot: ObjectSnapshot, path: str, reader: SnapshotReader) -> None:
+    def __init__(self, snapshot: ObjectSnapshot, path: str, reader: ErrorPartReader) -> None:
         text = snapshot.text
         super().__init__(
             text if isinstance(text, str) else text.text,
@@ -205,9 +205,9 @@ class RecordedObject(UnrecordedValue):
 class RecordedMapping(RecordedObject):
     """A recorded mapping that is not a plain dictionary, such as the headers of a response."""
 
-    def __init__(self, snapshot: ObjectSnapshot, path: str, reader: SnapshotReader) -> None:
+    def __init__(self, snapshot: ObjectSnapshot, path: str, reader: ErrorPartReader) -> None:
         super().__init__(snapshot, path, reader)
-        self._items = reader.read(snapshot.items, path)
+        self._items: dict[Any, Any] = reader.read(snapshot.items, path)
 
     def __getitem__(self, key: object) -> Any:
         if self._snapshot.ignores_case and isinstance(key, str):

@@ -56,7 +56,7 @@ _COMMON_OBJECTS = ("url", "request", "response", "error", "payment_intent")
 _LAZY_STRING = "django.utils.functional:Promise"
 
 
-class SnapshotWriter:
+class ErrorPartWriter:
     """Records one part of the exception `error`."""
 
     def __init__(self, error: BaseException) -> None:

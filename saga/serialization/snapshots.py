@@ -18,7 +18,7 @@ SCALAR_TYPES: dict[str, type] = {
 COLLECTION_TYPES: dict[str, type] = {cls.__name__: cls for cls in (list, tuple, set, frozenset)}
 
 
-class _Node(msgspec.Struct, array_like=True, frozen=True):
+class _Node(msgspec.Struct, array_like=True):
     """Base class of the snapshots that are not JSON scalars. `cls` is a qualified name."""
 
 

@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from typing import Any, NoReturn, TypeAlias
+from typing import Any, NoReturn, TypeAlias, TypeVar
 
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.runtime.frames import iter_frames
+
+_T = TypeVar("_T")
 
 UseReporter: TypeAlias = Callable[[str], None]
 """Receives the reason for which a saga has to be parked."""
@@ -89,10 +91,10 @@ class UnrecordedValue:
         return bool(self._answer_logger(self._text))
 
     def __eq__(self, other: object) -> bool:
-        return bool(self._answer_logger(self is other))
+        return self._answer_logger(self is other)
 
     def __hash__(self) -> int:
-        return int(self._answer_logger(0))
+        return self._answer_logger(0)
 
     def __copy__(self) -> UnrecordedValue:
         return self
@@ -119,7 +121,7 @@ class UnrecordedValue:
         path = self._path + suffix
         return UnrecordedValue(f"<{path}>", path, self._report)
 
-    def _answer_logger(self, answer: Any) -> Any:
+    def _answer_logger(self, answer: _T) -> _T:
         if not _is_logging():
             self._reject()
         return answer

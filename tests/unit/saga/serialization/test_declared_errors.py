@@ -30,7 +30,14 @@ from aiohttp.test_utils import TestServer
 from django.utils.functional import SimpleLazyObject
 from pydantic_core import PydanticCustomError
 
-from syncpoint import ConfigurationError, SagaCompensated, StepFailed, TransactionError
+from syncpoint import (
+    ConfigurationError,
+    Coordinator,
+    SagaCompensated,
+    Sagas,
+    StepFailed,
+    TransactionError,
+)
 from syncpoint.saga.core.events import FunctionRaised, FunctionReturned
 from syncpoint.saga.core.model import DeclaredError
 from syncpoint.saga.serialization.exceptions import DeclaredErrorCodec
@@ -473,3 +480,29 @@ def test_refusal_is_matched_without_shared_code() -> None:
     assert isinstance(refusal, Error) and refusal.reason is Reason.FRAUD
     ambiguous = DeclaredErrorCodec([define_error("a"), define_error("b")], "pay")
     assert ambiguous.find_refusal(encode(raised)) is None
+
+
+async def test_saga_handles_a_status_and_its_caller_gets_the_cause() -> None:
+    coordinator = Coordinator("memory:", cluster="test")
+    sagas = Sagas(coordinator)
+
+    @sagas.step(harmless=True, errors=(httpx.HTTPStatusError,))
+    async def get_discount() -> int:
+        raise raise_httpx(json=BODY)
+
+    @sagas.saga(undeclared_errors="compensate")
+    async def price(attribute: str, expected: int) -> int:
+        try:
+            return 100 - await get_discount()
+        except httpx.HTTPStatusError as error:
+            if getattr(error.response, attribute, None) != expected:
+                raise
+            return 100
+
+    async with coordinator:
+        assert await price("status_code", 404) == 100
+        with pytest.raises(SagaCompensated) as raised:
+            await price("status_code", 410)
+        assert read_response(raised.value.__cause__) == read_response(raise_httpx(json=BODY))
+        with pytest.raises(TransactionError, match=r"parked, HTTPStatusError\.response\.elapsed"):
+            await price("elapsed", 0)
