@@ -47,7 +47,8 @@ class ContentionWorkload:
         async def quote(name: str) -> None:
             await self._delay_first_call(name, TIMEOUT)
 
-        @sagas.step(transactional=True, pivot=True, timeout=TIMEOUT, name="take")
+        # Without `attempts`, the victim's timeout would park the saga.
+        @sagas.step(transactional=True, pivot=True, timeout=TIMEOUT, attempts=8, name="take")
         async def take(name: str) -> None:
             await self._update(name)
             await self._delay_first_call(name, 2 * TIMEOUT)

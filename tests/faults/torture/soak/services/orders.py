@@ -182,7 +182,7 @@ else:
     async def waive_fee(order: str, at: datetime) -> None: ...
 
 
-@sagas.step(timeout=3, backoff=0.05)
+@sagas.step(timeout=3, attempts=8, backoff=0.05)
 async def take_deposit(order: str) -> datetime:
     return datetime.now(UTC)
 

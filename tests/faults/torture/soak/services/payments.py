@@ -21,6 +21,7 @@ database = PostgreSQL("db", config["database"], pool_size=config["pool_size"])
 coordinator = Coordinator(
     config["log"], cluster="shop", participants=[database], settings=Settings(**config["settings"])
 )
+# This service also runs on 0.9.0, whose default is "compensate".
 sagas = Sagas(coordinator, service="payments", attempts=config["attempts"], exhausted="park")
 
 

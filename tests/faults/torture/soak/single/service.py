@@ -204,7 +204,7 @@ async def pay_invoice(work: str, number: int) -> None:
     await channel.call_provider(work)
 
 
-@sagas.step(harmless=True)
+@sagas.step(harmless=True, exhausted="compensate")
 async def price(work: str) -> None:
     if kind_of(work) == "broken-checkout":
         raise KeyError("currency")
@@ -225,7 +225,7 @@ async def note_charge(work: str) -> None:
     await write_effect(ledger, work, "charged")
 
 
-@sagas.step(transactional=True, pivot=True, exhausted="park")
+@sagas.step(transactional=True, pivot=True, exhausted="park")  # not the default of 0.9.0
 async def confirm_purchase(work: str) -> None:
     await write_effect(accounts, work, "confirmed")
     connection = await ledger.connection()
