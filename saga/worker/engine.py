@@ -50,6 +50,7 @@ from ..replay.context_variables import SagaContext
 from ..serialization.signature import RecordedFunction
 from .child_sagas.child_calls import ChildWaits
 from .clock import WorkerClock
+from .concurrency.attempt_threads import has_jobs
 from .concurrency.capacity import SagaCapacity
 from .concurrency.thread_pool import SagaThreadPool
 from .discovery.fitness import WorkerFitness
@@ -64,7 +65,6 @@ from .locks import release_ended_saga_locks
 from .polling import EVENT_POLL_INTERVAL, next_poll_delay, run_in_batches
 from .row_waits import RowWaits
 from .stats import SagaCensusJob
-from .steps.attempt_threads import has_jobs
 from .steps.executor import StepExecutor, logger
 
 START_CONCURRENCY = 256

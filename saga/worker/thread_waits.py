@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any
 from ..core.events import CallStep, RowsAwaited
 from ..core.model import THREAD_WAIT
 from ..log_records import log_saga
+from .concurrency.attempt_threads import find_job
 from .row_waits import NOTE_AFTER_SECONDS, NOTE_INTERVAL, noting
-from .steps.attempt_threads import find_job
 
 if TYPE_CHECKING:
     from .driver import SagaDriver

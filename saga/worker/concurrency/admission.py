@@ -31,8 +31,8 @@ from ...core.events import CallAdmitted, CallStep, CallWaiting
 from ...core.model import CHILD_STEP_PREFIX, LOCK_STEP, THREAD_WAIT, OperationKind
 from ...definition.options import Limit
 from ..row_waits import NOTE_INTERVAL, noting
-from ..steps.attempt_threads import find_job
 from ..thread_waits import record_wait, wait_for_threads
+from .attempt_threads import find_job
 from .limits import LimitQueue
 from .thread_pool import StepThread
 

@@ -76,10 +76,10 @@ from ...serialization.tracebacks import capture_traceback
 from ...serialization.values import SagaValueTooLarge
 from ..clock import WorkerClock
 from ..concurrency.admission import Admission
+from ..concurrency.attempt_threads import AttemptThreads, find_job, watch_loop
 from ..concurrency.limits import StepLimiter, derive_key
 from ..concurrency.thread_pool import StepThread
 from ..ownership import BLOCKING_FIX, MAX_STALLED_CALLS, list_claimants
-from .attempt_threads import AttemptThreads, find_job, watch_loop
 from .commit_watch import CommitWatch, RowWait
 from .failure_rules import FailedAttempt, classify_failure, has_attempt_limit
 from .held_entry import HeldEntry

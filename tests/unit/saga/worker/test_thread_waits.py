@@ -20,7 +20,7 @@ from syncpoint.saga.core.model import THREAD_WAIT
 from syncpoint.saga.core.timeline import read_timeline
 from syncpoint.saga.journal.store import intervene, read_entries
 from syncpoint.saga.worker import thread_waits
-from syncpoint.saga.worker.steps import attempt_threads
+from syncpoint.saga.worker.concurrency import attempt_threads
 from tests.support.held_clock import clock_held
 from tests.support.waiting import PATIENCE, until
 

@@ -12,7 +12,9 @@ from tests.support.waiting import PATIENCE, until
 
 
 @pytest.mark.parametrize("has_saga_ended", [False, True])
-async def test_late_call_with_a_key_starts_no_second_saga(has_saga_ended):
+async def test_late_call_with_a_key_starts_no_second_saga(has_saga_ended, monkeypatch):
+    # As if another process made the retry: this one would wait for the first attempt's thread.
+    monkeypatch.setattr("syncpoint.saga.worker.concurrency.admission.find_job", lambda *_: None)
     coordinator = Coordinator("memory:", cluster="shop", settings=QUICK)
     sagas = Sagas(coordinator, service="orders")
     threads = []

@@ -24,7 +24,7 @@ from typing import Any, TypeVar
 from syncpoint.coordinator.model import RunId
 
 from ...core.model import StepId
-from ..concurrency.thread_pool import StepThread
+from .thread_pool import StepThread
 
 _T = TypeVar("_T")
 
