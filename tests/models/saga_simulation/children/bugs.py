@@ -17,6 +17,7 @@ from syncpoint.saga.replay import runner
 from syncpoint.saga.serialization.exceptions import DeclaredErrorCodec
 from syncpoint.saga.worker import handle, starter
 from syncpoint.saga.worker.child_sagas import child_calls, children
+from syncpoint.saga.worker.child_sagas.remote_calls import RemoteCallHistory
 from syncpoint.saga.worker.runtime import SagaRuntime
 from syncpoint.saga.worker.steps import failure_rules
 from syncpoint.saga.worker.steps.step_context import StepContext
@@ -85,7 +86,10 @@ REMOTE_BUGS = {
     Bug(
         "remote-compensation-runs-twice",
         "a repeated compensation finds the remote saga that it has started",
-        ((StepContext, "number_child", lambda self, call: secrets.randbits(32)),),
+        (
+            (StepContext, "number_child", lambda self, call: secrets.randbits(32)),
+            (RemoteCallHistory, "_find_unrepeated", lambda self, used: None),
+        ),
         first_seed=119,
     ): "effects",
     Bug(
