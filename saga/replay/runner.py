@@ -313,8 +313,8 @@ class FunctionRunner(DeterministicLoop):
         call_site = copy_context() if self.thread is None else self.thread.context
         try:
             context = self._context.capture(key, arguments, call_site)
-        except SagaValueTooLarge as error:
-            self.reject_oversized(error)
+        except SagaValueTooLarge as oversized:
+            self.reject_oversized(oversized)
             await self.wait_forever()
         undeclared = self._context.explain_undeclared(step.name, call_site)
         command = StepCommand(

@@ -152,11 +152,15 @@ async def test_limit_parks_a_loop_that_catches_everything(action, is_past_pivot)
     assert "release" not in shop.calls
 
 
+def sleep_briefly(shop):
+    shop.sagas.sleep(0.001)  # timing: only the number of sleeps matters
+
+
 @pytest.mark.parametrize(
     ("act", "reason"),
     [
         (lambda shop: shop.poll(), "limit of 10 steps"),
-        (lambda shop: shop.sagas.sleep(0.001), "limit of 20 sleeps"),
+        (sleep_briefly, "limit of 20 sleeps"),
         (lambda shop: shop.poll(LARGE), "too large to record"),
     ],
 )
