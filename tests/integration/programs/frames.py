@@ -366,7 +366,7 @@ class Frame:
         with self.using(self.find_handle(node), runs_sql=True):
             yield
         if misses_rows and not self.model.configuration.is_mysql(node.db):
-            self.transaction.must_abort = "a call read a table that an earlier call had written"
+            self.model.stale_reads.append(self)
 
     def follows_call_of(self, effect):
         """Return True in a called service, for prepared work of an earlier call."""

@@ -51,6 +51,8 @@ class Model:
         self.transactions = []
         self.savepoints = []
         self.holds = []
+        self.stale_reads = []
+        """The frames in which a call has read a table that an earlier call had written."""
         self.grounds = set()
         self.outside = Transaction(committed=True)
         self.provided = {}
@@ -115,6 +117,12 @@ class Model:
 
     def compare(self, stored):
         """Return all disagreements, given everything that the run has stored."""
+        for frame in self.stale_reads:
+            # The manual's limit: PostgreSQL releases the locks of a savepoint that is rolled back.
+            if not any(each.is_rolled_back for each in frame.savepoints):
+                frame.transaction.must_abort = (
+                    "a call read a table that an earlier call had written"
+                )
         for transaction in self.transactions:
             if transaction.is_stored and transaction.must_abort:
                 self.disagree(f"committed although {transaction.must_abort}")
