@@ -43,7 +43,7 @@ PLANTED = {
     ),
     "threads are not awaited": BookingBug(
         {
-            "syncpoint.saga.worker.steps.attempt_threads.AttemptThreads.add": lambda *_: None,
+            "syncpoint.saga.worker.concurrency.attempt_threads.AttemptThreads.add": lambda *_: None,
             "tests.faults.crash.bookings.THREAD_SECONDS": 40.0,  # also overtaken on a slow machine
         },
         frozenset(

@@ -296,6 +296,8 @@ class Steps:
         try:
             await self.lease(saga)
             await asyncio.sleep(seconds)
+            # From here on, a cancellation interrupts the cleanup like any other step.
+            self._process.world.checker.uncovered.add(saga)
         finally:
             await self.clean_up(saga)
 

@@ -117,6 +117,7 @@ CALL_BUGS = {
         "kept-child-is-hidden",
         "a completed child without a compensation parks its parent's compensation",
         ((children, "find_effect", lambda *args, **options: ""),),
+        first_seed=63,
     ): "effects",
 }
 """The bugs that need a world in which saga functions call their children."""

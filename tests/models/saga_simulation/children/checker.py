@@ -47,6 +47,8 @@ class Checker:
         with_cleanup: The sagas whose function has entered a `try` with a step in `finally`.
         leased: The sagas whose step in that `try` has run.
         cleaned: The sagas whose step in that `finally` has run.
+        uncovered: The sagas whose cleanup may be lost without notice: the function had reached
+            `finally` before its cancellation, or was parked, so that it does not run again.
         timeouts: By action, the enclosing timeout in each execution of its saga function.
         seen: How often each scenario was reached.
     """
@@ -65,6 +67,7 @@ class Checker:
         self.with_cleanup: set[str] = set()
         self.leased: set[str] = set()
         self.cleaned: set[str] = set()
+        self.uncovered: set[str] = set()
         self._taken_back: dict[str, str] = {}
         self.timeouts: dict[str, list[asyncio.Timeout]] = defaultdict(list)
         self._detached = detached
@@ -158,6 +161,8 @@ class Checker:
         if state.parked and not was_parked and saga in self.list_awaited_children():
             self.seen["an awaited child was parked"] += 1
         cause = state.cause or (state.done and state.done.cause)
+        if cause and not had_cause and was_parked:
+            self.uncovered.add(saga)
         if cause and not had_cause:
             self._check_remote_pivot(saga)
         if cause and not had_cause and not self._has_reason_to_compensate(saga):
@@ -253,7 +258,7 @@ class Checker:
             is_undone = state.steps[link.step].undone and saga not in self.overruled
             if self.is_kept(link.saga) and is_completed and is_undone and self.effects[link.saga]:
                 self.report("effects", f"{saga} is {outcome}, but the work of {link.saga} stays")
-        if saga in self.leased - self.cleaned:
+        if saga in self.leased - self.cleaned - self.uncovered:
             self.report("effects", f"{saga} is {outcome} without its step in `finally`")
         expected = {
             get_action_name(step)
