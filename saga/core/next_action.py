@@ -12,7 +12,7 @@ from enum import StrEnum
 
 import msgspec
 
-from ..serialization.values import SagaValueTooLarge
+from .command_limits import VALUE_TOO_LARGE
 from .events import CallStep, EventDelivered, RecordCommand, SagaCommand, StepCommand
 from .model import (
     ChildLinked,
@@ -89,6 +89,21 @@ def explain_parked_step(step: StepState) -> str:
     return ": ".join(filter(None, (f"step {step.started.name} ran out of attempts", *last)))
 
 
+def explain_oversized_step(state: SagaJournalState) -> str:
+    """Return the reason for parking the saga at a step with too large a value, if there is one.
+
+    Such a step may have taken effect, so only an operator lets it run again. This applies to the
+    steps that cannot be parked alone.
+    """
+    for key, failure in state.oversized.items():
+        step = state.steps[key]
+        is_parked_alone = step.started.kind.parks_after and not state.is_past_pivot
+        is_settled = step.has_ended or step.result is not None or step.forward.mark is not None
+        if not (is_parked_alone or is_settled) and will_retry(state, step):
+            return f"{VALUE_TOO_LARGE}: {failure.message}"
+    return ""
+
+
 def defers_cancellation(state: SagaJournalState, step: StepState) -> bool:
     """Return whether the step must run to its result even if the awaiting task is cancelled."""
     return step.started.kind.retriable or is_irrevocable(state, step)
@@ -155,7 +170,7 @@ def _next_forward_action(state: SagaJournalState, step: StepState) -> NextAction
         return action
     if step.is_parked:
         return NextAction.WAIT
-    if step.failure is not None and step.failure.error == SagaValueTooLarge.__name__:
+    if step.id in state.oversized:
         limit = 1  # another attempt would only repeat its effect
     must_park = step.forward.counted_failures >= limit and not state.is_past_pivot
     return NextAction.PARK if must_park else action

@@ -156,6 +156,7 @@ from .next_action import (
     NextAction,
     children_to_stop,
     defers_cancellation,
+    explain_oversized_step,
     explain_parked_step,
     explain_step_rejection,
     next_action,
@@ -724,7 +725,10 @@ class SagaStateMachine:
         if not step.undone:  # otherwise an operator has skipped its compensation
             self._apply_call_outcome(step, event)
         is_forward = self.phase is SagaPhase.FORWARD
-        if event.is_final and is_forward and defers_cancellation(self.journal_state, step):
+        is_oversized = step.id in self.journal_state.oversized
+        if is_oversized and is_forward and event.operation is OperationKind.STEP:
+            pass  # `_advance` parks it, as it does after a takeover
+        elif event.is_final and is_forward and defers_cancellation(self.journal_state, step):
             assert isinstance(event.outcome, StepFailure)
             self._park(
                 f"{step.started.name} would be retried indefinitely: {event.outcome.message}"
@@ -1128,6 +1132,10 @@ class SagaStateMachine:
                 self._deliver_event(*arrival)
             elif self._ready:
                 self._deliver_ready()
+            elif self.journal_state.oversized and (
+                reason := explain_oversized_step(self.journal_state)
+            ):
+                self._park(reason)
             else:
                 if self._outcome is not None:
                     self._handle_function_outcome(self._outcome)

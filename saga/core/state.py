@@ -18,6 +18,7 @@ import msgspec
 from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.model import TransactionId
 
+from ..serialization.values import SagaValueTooLarge
 from .events import CallStep, SagaAction
 from .model import (
     CHILD_STEP_PREFIX,
@@ -98,6 +99,8 @@ class SagaJournalState:
         """The names of the steps that the function called after its cancellation."""
         self.parked = ""
         """The reason why the saga function is parked; empty if it is not."""
+        self.oversized: dict[StepId, StepFailure] = {}
+        """The steps that have failed with too large a value since the last resume."""
         self.cancel_request: CancelRequested | None = None
         """The cancellation that makes a step fail instead of being parked."""
         self.done: SagaFinished | None = None
@@ -383,6 +386,8 @@ class SagaJournalState:
         if event.operation is OperationKind.STEP:
             step.failure = event.failure
             step.in_doubt = True  # only a declared error proves that a call had no effect
+            if event.failure.error == SagaValueTooLarge.__name__:
+                self.oversized[step.id] = event.failure
 
     def _apply_end(self, event: StepEnded) -> None:
         step = self.touch_step(event.step)
@@ -458,6 +463,7 @@ class SagaJournalState:
 
     def _resume(self, *, is_retry: bool) -> None:
         self.parked = ""
+        self.oversized.clear()
         self.dirty = dict(self.steps)
         for step in self.steps.values():
             if not step.keeps_mark:

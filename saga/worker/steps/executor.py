@@ -745,7 +745,8 @@ class _BoundFunction:
             return result.encode(value)
         except SagaValueTooLarge as error:
             raise SagaValueTooLarge(
-                f"{error}. The step has run, so `succeed` can give it a smaller result"
+                f"{error}. The step has run: `succeed` gives it a smaller result, and `resume` "
+                "calls it again"
             ) from error
         except TransactionError as error:
             raise ResultNotRecorded(str(error)) from error

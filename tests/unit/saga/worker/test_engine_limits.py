@@ -63,7 +63,9 @@ class Shop:
         @sagas.step(retriable=True)
         async def ship() -> None: ...
 
-        @sagas.step(harmless=True, **fetch_options)
+        is_pivot = fetch_options.get("pivot", False)
+
+        @sagas.step(harmless=not is_pivot, **fetch_options)
         async def fetch() -> str:
             self.calls.append("fetch")
             return LARGE
@@ -223,6 +225,68 @@ async def test_step_with_large_result_runs_once_and_can_be_marked(exhausted):
         await shop.apply(marks.succeed, "fetch", b'"document 17"')
         assert await shop.order() == "document 17"
     assert shop.calls == ["fetch"]
+
+
+async def fetch(shop):
+    return await shop.fetch()
+
+
+async def use_too_many_steps(shop):
+    for _ in range(LIMIT):
+        await shop.poll()
+
+
+async def fetch_past_pivot(shop):
+    await shop.charge()
+    return await shop.fetch()
+
+
+@pytest.mark.parametrize(
+    ("body", "options"),
+    [
+        (fetch, {"exhausted": "park"}),
+        (fetch, {"exhausted": "compensate", "attempts": 1}),
+        (fetch, {"exhausted": "park", "pivot": True}),
+        (fetch, {"exhausted": "park", "retriable": True}),
+        (fetch_past_pivot, {"exhausted": "park"}),
+    ],
+    ids=["default", "compensate", "pivot", "retriable", "past the pivot"],
+)
+async def test_only_an_operator_repeats_a_step_with_a_large_result(body, options):
+    log = f"memory:{uuid.uuid4().hex}"
+    parked = r"is parked, .*the result of .*`succeed`"
+    for expected_calls in (["fetch"], [], []):
+        shop = Shop(body, log, **options)
+        async with shop.coordinator:
+            with pytest.raises(TransactionError, match=parked):
+                await shop.order()
+            await asyncio.sleep(3)  # timing: virtual, for the worker to take the saga over
+        assert shop.calls == expected_calls
+
+    shop = Shop(body, log, **options)
+    async with shop.coordinator:
+        await shop.apply(interventions.resume)
+        with pytest.raises(TransactionError, match=parked):
+            await shop.order()
+        await shop.apply(marks.succeed, "fetch", b'"document 17"')
+        assert await shop.order() == "document 17"
+    assert shop.calls == ["fetch"]
+
+
+@pytest.mark.parametrize("body", [fetch, use_too_many_steps])
+async def test_saga_at_a_limit_is_cancelled_after_a_restart(body):
+    first = Shop(body)
+    async with first.coordinator:
+        with pytest.raises(TransactionError, match="is parked"):
+            await first.order()
+    shop = Shop(body, first.log)
+    async with shop.coordinator:
+        handle = await shop.order.start()
+        await asyncio.sleep(3)  # timing: virtual, for the worker to take the saga over
+        await handle.cancel("at a limit")
+        with pytest.raises(SagaCompensated):
+            await handle.result()
+    assert shop.calls == ["release"]
 
 
 async def test_each_resume_allows_as_many_steps_again(caplog):
