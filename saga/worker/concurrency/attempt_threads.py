@@ -4,13 +4,15 @@ A *job* is the call of a synchronous step, or a call that a coroutine passes to 
 jobs are kept for the whole process, since a saga may continue in a new driver or coordinator.
 
 asyncio has no hook for such calls, so `run_in_executor` is wrapped on the loop that runs steps.
-That covers `asyncio.to_thread` and asgiref's `sync_to_async`. AnyIO has threads of its own.
+That covers `asyncio.to_thread` and asgiref's `sync_to_async`. AnyIO has threads of its own. The
+wrappers pass on every call from outside a step, and stay, since coordinators may share a loop.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
+import socket
 import sys
 import threading
 from collections.abc import Callable
@@ -19,6 +21,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from functools import cache, partial
 from importlib import import_module
+from inspect import iscoroutinefunction
 from typing import Any, TypeVar
 
 from syncpoint.coordinator.model import RunId
@@ -27,6 +30,12 @@ from ...core.model import StepId
 from .thread_pool import StepThread
 
 _T = TypeVar("_T")
+
+BACKGROUND_SECONDS = 600.0
+"""How long a failed attempt's job is waited for if nothing has cancelled the call.
+
+It may be the step's own work, as in `asyncio.gather`, or the endless job of a client library.
+"""
 
 _jobs: dict[RunId, dict[Future[Any], StepId]] = {}
 _lock = threading.Lock()
@@ -41,7 +50,7 @@ class AttemptThreads:
         self._run = run
         self._step = step
         self._results: dict[Future[Any], asyncio.Future[Any]] = {}
-        """The awaitable of each unfinished call to an executor."""
+        """The awaitable of each unfinished call to another thread."""
         _attempt.set(self)
         if "anyio" in sys.modules:
             _watch_anyio()
@@ -67,10 +76,23 @@ class AttemptThreads:
         """End the attempt. `thread` is that of a synchronous function."""
         self.is_open = False
         for job, result in self._results.items():
-            if has_returned and not result.cancelled():  # left in the background on purpose
+            if result.done():
+                continue
+            if has_returned:  # left in the background on purpose
                 _forget(self._run, job)
+            else:
+                self._limit_wait(job, result)
         if thread is not None and thread.job is not None and not thread.job.done():
             self.add(thread.job)
+
+    def _limit_wait(self, job: Future[Any], result: asyncio.Future[Any]) -> None:
+        # A substitute, because a wait that has begun ends only with its future.
+        substitute: Future[None] = Future()
+        self.add(substitute)
+        _forget(self._run, job)
+        job.add_done_callback(lambda _: substitute.cancel())
+        timer = result.get_loop().call_later(BACKGROUND_SECONDS, substitute.cancel)
+        result.add_done_callback(lambda _: timer.cancel())
 
 
 def has_jobs(run: RunId) -> bool:
@@ -134,6 +156,11 @@ def watch_loop(loop: asyncio.AbstractEventLoop) -> None:
             loop.run_in_executor = partial(_run_in_executor, original)  # type: ignore[method-assign]
 
 
+def _has_no_effect(func: Callable[..., Any]) -> bool:
+    """Return True for a name lookup, and for a coroutine function, which the loop may reject."""
+    return func is socket.getaddrinfo or func is socket.getnameinfo or iscoroutinefunction(func)
+
+
 def _run_in_executor(
     original: Callable[..., asyncio.Future[Any]],
     executor: Executor | None,
@@ -141,7 +168,7 @@ def _run_in_executor(
     *args: object,
 ) -> asyncio.Future[Any]:
     attempt = _attempt.get()
-    if attempt is None or not attempt.is_open:
+    if attempt is None or not attempt.is_open or _has_no_effect(func):
         return original(executor, func, *args)
     job: Future[Any]
     if executor is None:
@@ -169,10 +196,12 @@ def _watch_anyio() -> None:
         if attempt is None or not attempt.is_open:
             return await original(func, args, **options)
         job: Future[None] = Future()
-        attempt.add(job)
+        result = asyncio.get_running_loop().create_future()
+        attempt.add_executor_job(job, result)
         try:
             return await original(_run_job, (job, func, *args), **options)
         finally:
             job.cancel()
+            result.cancel()
 
     backend.run_sync_in_worker_thread = staticmethod(run_sync)

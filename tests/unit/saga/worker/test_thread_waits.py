@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -270,3 +271,70 @@ async def test_hung_thread_needs_attention_and_delays_no_other_saga(hotel, runne
         assert "waits for a thread of book" in caplog.text
     assert hotel.calls == ["begin"], "the shutdown did not wait"
     hotel.proceed.set()  # asyncio joins its executor's threads when the loop closes
+
+
+@pytest.mark.parametrize("name", ["to_thread", "executor", "anyio"])
+@pytest.mark.parametrize("fails", [False, True])
+async def test_background_thread_of_a_client_does_not_hold_the_saga_forever(
+    hotel, monkeypatch, name, fails
+):
+    monkeypatch.setattr(attempt_threads, "BACKGROUND_SECONDS", 0.05 if fails else 600)
+    pollers = []
+
+    @hotel.sagas.step
+    async def book() -> None:
+        if not pollers:
+            pollers.append(asyncio.create_task(RUNNERS[name](hotel.work)))
+            await until(lambda: hotel.calls)
+            if fails:
+                raise ConnectionError
+
+    @book.compensation
+    async def cancel(result: object) -> None:
+        hotel.calls.append("undo")
+
+    @hotel.sagas.saga(errors=(Declined,))
+    async def trip() -> None:
+        await book()
+        raise Declined
+
+    async with hotel.coordinator:
+        with pytest.raises(SagaCompensated):
+            await trip()
+    assert hotel.calls == ["begin", "undo"]
+    hotel.proceed.set()
+    await pollers[0]
+
+
+async def test_compensation_waits_for_shielded_thread(hotel):
+    trip = hotel.define(lambda work: asyncio.shield(asyncio.to_thread(work)), saga_timeout=TIMEOUT)
+    async with hotel.coordinator:
+        await hotel.expect_compensation(await trip.start())
+    assert hotel.calls == ["begin", "end", "undo"]
+
+
+async def test_name_lookup_of_a_cancelled_call_delays_no_compensation(hotel, monkeypatch):
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_: hotel.work())
+    loop = asyncio.get_running_loop()
+    loop.set_debug(False)
+    trip = hotel.define(lambda _: loop.getaddrinfo("localhost", 80), saga_timeout=TIMEOUT)
+    async with hotel.coordinator:
+        with pytest.raises(SagaCompensated):
+            await trip()
+    assert hotel.calls == ["begin", "undo"]
+    hotel.proceed.set()
+
+
+async def test_parked_saga_stays_loaded_while_its_thread_runs(hotel, monkeypatch):
+    monkeypatch.setattr("syncpoint.saga.worker.engine.UNLOAD_AFTER", 0)
+    monkeypatch.setattr("syncpoint.saga.worker.engine.UNLOAD_AFTER_PER_ENTRY", 0)
+    trip = hotel.define(None, timeout=TIMEOUT)
+    async with hotel.coordinator:
+        with pytest.raises(TransactionError, match="parked"):
+            await trip()
+        engine = hotel.sagas._runtime.engine()
+        (driver,) = engine.drivers.values()
+        await until(lambda: driver.machine.idle_until_ms and not driver.is_busy(()))
+        assert not engine._should_unload(driver)
+        hotel.proceed.set()
+        await until(lambda: not engine.drivers)
