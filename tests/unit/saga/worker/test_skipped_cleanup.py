@@ -7,7 +7,25 @@ import secrets
 
 import pytest
 
-from syncpoint import CompensationFailed, Coordinator, SagaCompensated, Sagas, SagaState
+from syncpoint import (
+    CompensationFailed,
+    Coordinator,
+    SagaCompensated,
+    Sagas,
+    SagaState,
+    TransactionError,
+)
+from syncpoint.saga.core import interventions
+from syncpoint.saga.core.model import (
+    CompensationCause,
+    JournalEntry,
+    OwnerChanged,
+    SagaCompensating,
+    SagaParked,
+    TakeoverNoted,
+)
+from syncpoint.saga.journal.store import intervene
+from syncpoint.saga.worker.cancellation_replay import find_entries_to_replay
 from syncpoint.testing import QUICK
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
@@ -15,6 +33,7 @@ from tests.support.waiting import until
 pytestmark = virtual_clock
 
 SKIPPED = "clean_up was skipped by the cancellation: .* move it into a compensation"
+ENDS = SagaState.COMPENSATED, SagaState.FAILED_TO_COMPENSATE
 
 
 class Shop:
@@ -168,3 +187,85 @@ async def test_step_in_finally_of_a_task_that_outlives_the_function_is_named(log
     async with shop.coordinator:
         with pytest.raises(CompensationFailed, match=SKIPPED):
             await review()
+
+
+async def compensate_when_parked(sagas):
+    with pytest.raises(TransactionError, match="parked"):
+        await sagas.handle("order").result()
+    journal = sagas._runtime.engine().journal
+    await intervene(journal, "order", lambda state: interventions.compensate(state, "ada", "bug"))
+
+    async def has_ended():
+        return (await sagas.handle("order").status()) in ENDS
+
+    await until(has_ended)
+    return await sagas.handle("order").status()
+
+
+@pytest.mark.parametrize("is_in_other_task", [False, True])
+async def test_compensating_a_parked_function_names_only_a_step_that_has_not_run(
+    log, is_in_other_task
+):
+    shop = Shop(log)
+
+    async def wait_for_approval():
+        try:
+            await (shop.sagas.event("approved") if is_in_other_task else fail())
+        finally:
+            await shop.clean_up()
+
+    async def fail():
+        raise KeyError("price")
+
+    @shop.sagas.saga
+    async def review() -> None:
+        await asyncio.gather(wait_for_approval(), *([fail()] if is_in_other_task else []))
+
+    async with shop.coordinator:
+        await review.with_id("order").start()
+        state = await compensate_when_parked(shop.sagas)
+    assert shop.calls == ([] if is_in_other_task else ["clean_up"])
+    assert state is (SagaState.COMPENSATED if shop.calls else SagaState.FAILED_TO_COMPENSATE)
+
+
+@pytest.mark.parametrize("has_cleaned_up", [False, True])
+async def test_compensating_a_changed_function_names_only_a_step_that_has_not_run(
+    log, has_cleaned_up
+):
+    def deploy(version):
+        shop = Shop(log)
+
+        @shop.sagas.step(harmless=True)
+        async def check(version: int) -> None:
+            shop.calls.append("check")
+
+        @shop.sagas.saga
+        async def review() -> None:
+            try:
+                await check(version)
+                if not has_cleaned_up:
+                    await shop.sagas.event("approved")
+            finally:
+                await shop.clean_up()
+            await shop.sagas.event("shipped")
+
+        return shop, review
+
+    (old, review), (new, _) = deploy(1), deploy(2)
+    async with old.coordinator:
+        await review.with_id("order").start()
+        await until(lambda: len(old.calls) == 1 + has_cleaned_up)
+    async with new.coordinator:
+        await new.sagas.send("order", "shipped")
+        state = await compensate_when_parked(new.sagas)
+    assert state is (SagaState.COMPENSATED if has_cleaned_up else SagaState.FAILED_TO_COMPENSATE)
+
+
+def test_function_that_crashed_its_workers_is_not_replayed():
+    def read(*park):
+        cause = CompensationCause("Cancelled", "ada: bug")
+        batches = [(OwnerChanged("worker"),), park, (SagaCompensating(cause),)]
+        return find_entries_to_replay([JournalEntry("0" * 16, 0, events) for events in batches])
+
+    assert read(SagaParked("a bug"))
+    assert not read(TakeoverNoted("worker", "closed"), SagaParked("it crashed its workers"))
