@@ -138,7 +138,7 @@ BUGS = {
     Bug(
         "network-error-parks",
         "a step is retried after a network error",
-        ((failure_rules, "is_network_error", lambda error: False),),
+        ((failure_rules, "is_network_error_of_step", lambda error: False),),
     ): "parking",
     Bug(
         "skipped-cleanup-is-hidden",
