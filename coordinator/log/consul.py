@@ -18,11 +18,15 @@ from ..stores.consul.client import ConsulStore
 from ..stores.consul.keys import ConsulURL
 from ..time_format import pluralize
 from .check import must_change
+from .kv import tombstones
 from .kv.unidentified import UnidentifiedStoreLog
+from .space import SHORTEN_ID_RETENTION
 
 _MIN_VERSION = (1, 7)
 _MAX_ELECTION_TIMEOUT_MS = 1000
 """The election timeout with `raft_multiplier = 1`. Consul's default multiplier is 5."""
+_ID_WARNING_THRESHOLD = 250_000
+"""At two keys each, this many saga ids take about a gigabyte. Consul reports no limit itself."""
 
 
 class ConsulLog(UnidentifiedStoreLog):
@@ -35,6 +39,14 @@ class ConsulLog(UnidentifiedStoreLog):
 
     def _connect(self) -> ConsulStore:
         return ConsulStore(self.location)
+
+    async def find_space_shortage(self) -> Finding | None:
+        """Implement `SpaceLimitedLog.find_space_shortage`."""
+        if not await tombstones.has_more_than(self._require_open(), _ID_WARNING_THRESHOLD):
+            return None
+        message = f"Consul holds more than {_ID_WARNING_THRESHOLD:,} saga ids in memory"
+        fix = f"give every server 4 KB of memory for each id, or {SHORTEN_ID_RETENTION}"
+        return Finding("space", Level.NOTE, message, fix)
 
     async def _check_servers(self, client: ConsulStore) -> list[Finding]:
         return list(evaluate_servers(await client.servers(), await client.agent()))

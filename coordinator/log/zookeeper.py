@@ -19,6 +19,7 @@ from ..participant import Finding, Level
 from ..stores.zookeeper.client import ZooKeeperStatus, ZooKeeperStore, ZooKeeperURL, query_status
 from .check import must_change
 from .kv.unidentified import UnidentifiedStoreLog
+from .space import SHORTEN_ID_RETENTION
 
 _TIMEOUT = 2.0
 _MIN_VERSION = (3, 8)
@@ -45,7 +46,15 @@ class ZooKeeperLog(UnidentifiedStoreLog):
     def _connect(self) -> ZooKeeperStore:
         return ZooKeeperStore(self.location)
 
+    async def find_space_shortage(self) -> Finding | None:
+        """Implement `SpaceLimitedLog.find_space_shortage`."""
+        findings = await self._evaluate_servers()
+        return next((finding for finding in findings if finding.subject == "space"), None)
+
     async def _check_servers(self, client: ZooKeeperStore) -> list[Finding]:
+        return await self._evaluate_servers()
+
+    async def _evaluate_servers(self) -> list[Finding]:
         endpoints = self.location.endpoints
         results = await asyncio.gather(*(_query_status(each, self.location) for each in endpoints))
         return list(evaluate_statuses(dict(zip(endpoints, results, strict=True))))
@@ -92,7 +101,8 @@ def evaluate_statuses(results: Mapping[str, StatusResult]) -> Iterator[Finding]:
         message = (
             f"{nodes} znodes of all applications take over {nodes * 600 // 1_000_000} MB of heap"
         )
-        yield Finding("space", Level.NOTE, message, "increase the heap of every server (-Xmx)")
+        fix = f"increase the heap of every server (-Xmx), or {SHORTEN_ID_RETENTION}"
+        yield Finding("space", Level.NOTE, message, fix)
 
 
 __all__ = ["ZooKeeperLog"]

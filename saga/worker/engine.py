@@ -24,6 +24,7 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import LogUnavailable, TransactionError
 from syncpoint.coordinator.locks.waiters import get_waiters
 from syncpoint.coordinator.log.journal import SagaRun
+from syncpoint.coordinator.log.space import SpaceMonitor
 from syncpoint.coordinator.members.base import SagaWorker
 from syncpoint.coordinator.members.jobs import ElectedJob, RoundResult
 from syncpoint.coordinator.model import RunId, SagaStart, TransactionId, id_time_ms
@@ -123,6 +124,7 @@ class SagaEngine:
         self.waiters: dict[RunId, list[asyncio.Future[SagaFinished | None]]] = {}
         self._event_poll_delay = EVENT_POLL_INTERVAL
         self._lock_rounds_to_skip = 0
+        self._space_monitor = SpaceMonitor()
         self.is_closing = False
         self._background: list[asyncio.Task[None]] = []
         self._stop_error: BaseException | None = None
@@ -488,6 +490,7 @@ class SagaEngine:
         return describe_worker(self._services.names, functions, rejected, missing)
 
     async def _purge(self) -> None:
+        await self._space_monitor.check_if_due(self.transactions.log)
         result = await self._purge_sagas(self.journal, build_tombstone)
         self._lock_rounds_to_skip -= 1
         if result.sagas and self._lock_rounds_to_skip < 0:

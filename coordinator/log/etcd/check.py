@@ -83,6 +83,15 @@ async def check_log(location: EtcdURL, layout: Keyspace, settings: Settings) -> 
     )
 
 
+async def find_space_shortage(etcd: EtcdStore, location: EtcdURL) -> Finding | None:
+    """Return the finding about a quota that is nearly or fully used, if there is one."""
+    members = await etcd.status()
+    if not any(member.size for member in members):
+        return None
+    finding = _check_space(members, await _read_all_metrics(location, members))
+    return finding if finding.subject == "space" and finding.level is not Level.OK else None
+
+
 def _check_reachability(location: EtcdURL, members: Sequence[EtcdMemberStatus]) -> Finding:
     unreachable = [f"{member.endpoint} ({member.failure})" for member in members if member.failure]
     if unreachable:

@@ -6,13 +6,13 @@ A write is acknowledged once a majority has it on disk.
 from __future__ import annotations
 
 from ...config import Settings
-from ...participant import LogCheck
+from ...participant import Finding, LogCheck
 from ...stores.base import StoreIdentity
 from ...stores.etcd.client import EtcdStore
 from ...stores.etcd.messages import EtcdURL
 from ..kv.log import KeyValueLog
-from ..kv.store import LogStore
-from .check import check_log
+from ..kv.store import LogStore, raise_as_unavailable
+from .check import check_log, find_space_shortage
 from .cluster import first_reachable_member, read_cluster_status
 from .compaction import EtcdCompactor
 
@@ -44,6 +44,12 @@ class EtcdLog(KeyValueLog):
 
     async def check(self, settings: Settings) -> LogCheck:
         return await check_log(self.location, self._layout, settings)
+
+    async def find_space_shortage(self) -> Finding | None:
+        """Implement `SpaceLimitedLog.find_space_shortage`."""
+        self._require_open()
+        assert isinstance(self._client, EtcdStore)
+        return await raise_as_unavailable(find_space_shortage(self._client, self.location))
 
     async def _reclaim_space(self, store: LogStore) -> None:
         assert self._compaction is not None

@@ -105,6 +105,17 @@ async def find(store: LogStore, saga: str) -> SagaRun | None:
     return None if pair is None else decode(saga, pair.value)
 
 
+async def has_more_than(store: LogStore, count: int) -> bool:
+    """Return whether the log holds more than `count` tombstones, reading no further than that."""
+    start, end = store.layout.tombstones_by_age
+    while True:
+        (page,) = await store.read(Get(start, end, READ_AHEAD, keys_only=True))
+        count -= len(page.pairs)
+        if count < 0 or not page.more:
+            return count < 0
+        start = page.pairs[-1].key + b"\0"
+
+
 class TombstonePurger:
     """Purger of the tombstones of one open log."""
 
