@@ -171,6 +171,8 @@ class SagaStarter:
         else:
             number = step.number_child(f"{remote.full_name}:{digest}")
             prefix = f"{base}{digest}:{number}"
+            if history is not None:
+                history.note_if_repeated(prefix, used)
         saga_id = await choose_remote_id(journal, remote, prefix)
         if history is None:
             return saga_id

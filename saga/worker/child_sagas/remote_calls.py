@@ -60,6 +60,8 @@ class RemoteCallHistory:
         self._checking = asyncio.Lock()
         """Held by the one new call that reads the log, or waits for `_repeated`."""
         self._repeated = asyncio.Event()
+        self._waited: dict[str, float] = {}
+        """The seconds that cancelled calls have waited for the repeat of each prefix."""
         own = {link.saga.rpartition(":")[0]: link for link in links if link.saga.startswith(base)}
         for prefix, link in own.items():
             self._prefixes.add(prefix)
@@ -144,6 +146,13 @@ class RemoteCallHistory:
                 )
         self._latest[prefix] = saga
 
+    def note_if_repeated(self, prefix: str, used: set[str]) -> None:
+        """Add an earlier call's prefix to `used`, so that no new call waits for its log reads."""
+        if prefix in self._latest:
+            used.add(prefix)
+            self._waited.pop(prefix, None)
+            self._repeated.set()
+
     async def add_call_without_key(self, saga: str, used: set[str], timeout: float | None) -> None:
         """Record a call, and add its prefix to the attempt's `used`.
 
@@ -173,10 +182,7 @@ class RemoteCallHistory:
                     self._compensated.add(earlier)
                     continue
                 try:
-                    async with asyncio.timeout_at(deadline):
-                        while prefix not in used:
-                            self._repeated.clear()
-                            await self._repeated.wait()
+                    await self._wait_for_repeat(prefix, used, deadline)
                 except TimeoutError:
                     raise ConfigurationError(
                         f"{self._remote.full_name} was not called: an earlier attempt called it "
@@ -184,6 +190,20 @@ class RemoteCallHistory:
                         "Say which arguments identify a call, with "
                         "@sagas.remote(..., idempotency_key=...)"
                     ) from None
+
+    async def _wait_for_repeat(self, prefix: str, used: set[str], deadline: float) -> None:
+        loop = asyncio.get_running_loop()
+        start = loop.time()
+        waited = self._waited.pop(prefix, 0.0)
+        try:
+            async with asyncio.timeout_at(deadline - waited):
+                while prefix not in used:
+                    self._repeated.clear()
+                    await self._repeated.wait()
+        except asyncio.CancelledError:
+            # Otherwise a short timeout around the call would make the step retry indefinitely.
+            self._waited[prefix] = waited + loop.time() - start
+            raise
 
     def _find_unrepeated(self, used: set[str]) -> str | None:
         if len(used) >= len(self._latest):

@@ -14,7 +14,8 @@ from syncpoint import ConfigurationError, Coordinator, Sagas, SagaState, Transac
 from syncpoint.saga.core import interventions
 from syncpoint.saga.core.model import ChildLinked, ChildStart, JournalEntry
 from syncpoint.saga.journal import codec
-from syncpoint.saga.journal.store import intervene
+from syncpoint.saga.journal.store import find_run, intervene
+from syncpoint.saga.worker.child_sagas import children
 from syncpoint.testing import QUICK, mock_step
 from tests.support.marks import long
 from tests.support.virtual_time import virtual_clock
@@ -236,6 +237,34 @@ async def test_new_concurrent_call_may_precede_the_repeated_ones(shop, key):
     await shop.deploy_orders(undo, key)
     assert await shop.finish() == ["a", "b", "c", "d"]
     assert shop.attempts == 2
+
+
+async def test_new_concurrent_call_may_overtake_a_repeat_that_waits_for_the_log(shop, monkeypatch):
+    async def undo(refund):
+        if shop.attempts == 1:
+            first = await refund.enqueue("a")
+            slow_ids.append(first.id)
+            raise ConnectionError
+        await asyncio.gather(refund.enqueue("b"), refund.enqueue("a"))
+
+    async def find_slowly(journal, saga):
+        if saga in slow_ids:
+            await asyncio.sleep(1.5)  # timing: more than half of the timeout, on the virtual clock
+        return await find_run(journal, saga)
+
+    slow_ids = []
+    monkeypatch.setattr(children, "find_run", find_slowly)
+    await shop.deploy_orders(undo)
+    assert await shop.finish() == ["a", "b"]
+    assert shop.attempts == 2
+
+
+@in_step_and_compensation
+async def test_changed_call_parks_even_if_the_application_limits_its_time(shop, calls_in_step):
+    shop.calls_in_step = calls_in_step
+    await shop.deploy_orders(lambda refund: asyncio.wait_for(refund("a", shop.create_note()), 0.4))
+    assert "idempotency_key=" in await shop.wait_until_parked()
+    assert len(await shop.sagas.list(service="payments")) == 1
 
 
 async def test_loop_over_the_remaining_items_works_with_a_key(shop):
