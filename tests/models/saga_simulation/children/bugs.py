@@ -90,7 +90,7 @@ REMOTE_BUGS = {
             (StepContext, "number_child", lambda self, call: secrets.randbits(32)),
             (RemoteCallHistory, "_find_unrepeated", lambda self, used: None),
         ),
-        first_seed=119,
+        first_seed=35,
     ): "effects",
     Bug(
         "remote-failure-is-final",
