@@ -179,6 +179,11 @@ _ERROR_CLASS_NAMES = {
 }
 _RETRYABLE_STATUSES = {408, 425, 429, 502, 503, 504}
 """HTTP statuses that indicate a temporary condition."""
+_RETRYABLE_STEP_STATUSES = {*_RETRYABLE_STATUSES, 500}
+_EXHAUSTED_RETRIES = re.compile(r"too many (\d+) error responses")
+"""urllib3 reports the last status only in this message."""
+_BUG_CLASSES = (ArithmeticError, AssertionError, AttributeError, LookupError, NameError, TypeError)
+"""No application raises these to translate the network error that it handles."""
 _RETRYABLE_REGISTRY_STATUSES = {*_RETRYABLE_STATUSES, 500}
 """A schema registry also answers 500 while its own store or its leader is unavailable."""
 _RETRYABLE_GRPC_CODES = {"UNAVAILABLE", "DEADLINE_EXCEEDED"}
@@ -269,15 +274,17 @@ def is_network_error(error: BaseException) -> bool:
 
 
 def is_network_error_of_step(error: BaseException) -> bool:
-    """Like `is_network_error`, but with the HTTP status 500, and without invalid requests.
+    """Like `is_network_error`, but with the HTTP status 500, more clients, and no invalid requests.
 
-    A step may be retried without limit for these, so its own bugs must not be among them.
+    A step may be retried without limit for these, so its own bugs must not be among them. Neither
+    is one that occurs beside a network error in a group, or while the step handles such an error.
     """
-    return any(
-        _has_received_status_500(cause)
-        or (indicates_network_error(cause) and not _is_invalid_request(cause))
-        for cause in walk_causes(error)
-    )
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(is_network_error_of_step, error.exceptions))
+    is_bug = isinstance(error, _BUG_CLASSES) and _get_package(error) == "builtins"
+    if is_bug and error.__cause__ is None:
+        return False
+    return any(map(_indicates_network_error_of_step, walk_causes(error)))
 
 
 def is_database_conflict(error: BaseException) -> bool:
@@ -430,9 +437,28 @@ def indicates_network_error(error: BaseException) -> bool:
     return get_http_status(error) in _RETRYABLE_STATUSES
 
 
-def _has_received_status_500(error: BaseException) -> bool:
+def _indicates_network_error_of_step(error: BaseException) -> bool:
+    if _get_received_status(error) in _RETRYABLE_STEP_STATUSES:
+        return True
+    if indicates_network_error(error):
+        return not _is_invalid_request(error)
+    # asyncpg has no OperationalError.
+    is_unavailable = _classify_database_error(error) & (FaultKind.DISCONNECT | FaultKind.REFUSAL)
+    return bool(is_unavailable) and _is_postgresql_error(error) and not is_permanent(error)
+
+
+def _get_received_status(error: BaseException) -> object:
+    """Like `get_http_status`, but also for Stripe, botocore and the retries of urllib3."""
+    if _get_package(error) == "urllib3" and (found := _EXHAUSTED_RETRIES.match(str(error))):
+        return int(found[1])
+    match vars(error):
+        case {"http_status": int(status)}:
+            return status
+        case {"response": {"ResponseMetadata": {"HTTPStatusCode": int(status)}}}:
+            return status
     # A class's own status, as in Django REST framework, is what the application would respond.
-    return get_http_status(error) == 500 and get_http_status(type(error)) != 500
+    received = get_http_status(error)
+    return None if received == get_http_status(type(error)) else received
 
 
 def _is_invalid_request(error: BaseException) -> bool:
