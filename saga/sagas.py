@@ -308,8 +308,8 @@ class Sagas(SagaExtension):
                 regardless. A parked saga function times out when it is resumed. A new value also
                 applies to running sagas.
             errors: Exception types that the function raises on purpose, to compensate the saga.
-                `StepFailed`, `TimeoutError`, `CancelledError` and the declared errors that its
-                steps have raised need no entry. Any other exception is logged at ERROR and counted.
+                `StepFailed`, `TimeoutError` and the declared errors that its steps have raised need
+                no entry. Any other exception is logged at ERROR and counted.
             undeclared_errors: The response to such an exception before the pivot: `"park"` until a
                 process with corrected code continues the saga, or `"compensate"`. Default: the
                 option of `Sagas`, which is `"park"` unless you set it.

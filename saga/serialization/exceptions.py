@@ -11,7 +11,6 @@ text, which 0.9.0 reads, and as a snapshot of the parts that error handlers comm
 
 from __future__ import annotations
 
-import asyncio
 import dataclasses
 import inspect
 from collections.abc import Callable, Iterable, Mapping
@@ -499,10 +498,11 @@ def format_declared_error(data: bytes) -> str:
 def is_undeclared(error: BaseException, codecs: Iterable[DeclaredErrorCodec]) -> bool:
     """Return whether a saga function's exception, or a member of its group, is probably a bug.
 
-    A step's failure, a timeout and a cancelled task are ordinary ways for a saga to end.
+    A step's failure and a timeout are ordinary ways for a saga to end. `CancelledError` is not: it
+    comes from awaiting a task that the function itself has cancelled.
     """
     declared = (cls for codec in codecs for cls in codec.classes)
-    expected = (StepFailed, TimeoutError, asyncio.CancelledError, *declared)
+    expected = (StepFailed, TimeoutError, *declared)
     return BaseExceptionGroup("", [error]).split(expected)[1] is not None
 
 
