@@ -33,9 +33,9 @@ class Handle(Protocol[T]):
             SagaCompensated: The saga failed and all its steps were undone.
             CompensationFailed: A step could not be undone.
             SagaPurged: The saga ended more than `saga_retention` ago, and its result is gone.
-            TransactionError: The saga cannot continue in this process, usually because it is parked
-                and needs an operator. The result can be requested again later. A step keeps
-                waiting instead.
+            TransactionError: The saga cannot continue in this process, usually because it or a
+                child of the same service is parked and needs an operator. The result can be
+                requested again later. A step keeps waiting instead.
         """
 
     async def status(self) -> SagaState:

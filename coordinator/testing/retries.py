@@ -50,7 +50,7 @@ def retry_limit(
 
     The limit covers network errors, compensations, non-transactional pivots and the steps after a
     pivot. A saga that `ConfigurationError` parks, such as for a missing barrier table, also fails
-    the test. Other parked sagas do not: their caller gets `TransactionError`, and a parent waits.
+    the test. Other parked sagas do not: their caller, or a parent's, gets `TransactionError`.
     Under `saga_clock`, raise the limit to simulate an outage of more than a few minutes.
 
     Args:

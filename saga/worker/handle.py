@@ -6,13 +6,14 @@ A waiting caller gets `CompensationFailed` for a parked compensation although th
 ended, because only an operator can change that. A saga that is parked, or cannot continue in this
 process, raises an error too, except in a step: that would compensate the step's own saga. If
 other processes run, they first get time to continue a saga that needs their code, as in a deploy.
+The same holds for a parked descendant of the same service, while the saga waits for it.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack, nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -28,7 +29,8 @@ from syncpoint.coordinator.errors import (
 )
 from syncpoint.coordinator.log.base import RecordUnreadable
 from syncpoint.coordinator.log.journal import Journal, SagaRun
-from syncpoint.coordinator.model import Outcome, RunId
+from syncpoint.coordinator.model import Outcome, RunId, SagaStart
+from syncpoint.coordinator.runtime.commands import format_command
 from syncpoint.coordinator.runtime.retry import Backoff
 from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
@@ -47,6 +49,7 @@ from ..journal.retention import get_purged_outcome, read_start_record
 from ..journal.store import catch_up, intervene, read_entries, resolve_saga_id
 from ..serialization.exceptions import format_declared_error
 from . import event_delivery
+from .child_sagas.awaited_children import AwaitedChildren, may_await_parked_child
 from .extension import list_runtimes
 from .steps.step_context import NULL_RESULT, current_step
 
@@ -142,6 +145,7 @@ class RunHandle:
         polled: SagaJournalState | None = None
         blocked_seconds = 0.0  # between polls only, since no process can act during an outage
         has_seen_peers = False
+        children = AwaitedChildren(self._id)
         while True:
             engine = self._engine()
             members = engine.transactions.cluster.known_members
@@ -172,11 +176,10 @@ class RunHandle:
                     state.cause, (*remaining, *state.children.blocked.values())
                 )
             if is_durable and state.parked_steps and not _is_in_step():
-                raise TransactionError(
-                    f"saga {self._id} is parked, {explain_parked_step(state.parked_steps[0])}. "
-                    f"{STEP_FIXES}. Then run `syncpoint sagas resume {self._id}`, and ask for its "
-                    f"result again. {STEP_FAILED_FIX}"
-                )
+                raise TransactionError(f"saga {_describe_parked_step(self._id, state)}")
+            is_slow = is_local or backoff.delay >= LOCAL_POLL_INTERVAL
+            if is_slow and not _is_in_step() and may_await_parked_child(state, engine.drivers):
+                await self._check_children(children)
             if driver is None and state.parked:  # the code of this process may continue it
                 await engine.takeovers.load(self._id)
             reason = engine.explain_blocked(self._run, state.entries) if driver is None else ""
@@ -184,9 +187,8 @@ class RunHandle:
             blocked_seconds = blocked_seconds + backoff.delay if is_blocked else 0.0
             awaits_peer = has_seen_peers and blocked_seconds < HANDOVER_TIMEOUT
             if is_blocked and (state.parked or not awaits_peer) and not _is_in_step():
-                fixes = f". {FUNCTION_FIXES}" if state.parked.startswith(FUNCTION_RAISED) else ""
                 raise self._blocked_error(
-                    f"it is parked, {state.parked}{fixes}" if state.parked else reason
+                    f"it is parked, {_add_fixes(state.parked)}" if state.parked else reason
                 )
             is_long = driver is None and backoff.delay >= SHARED_POLL_AFTER
             if is_long and self._runs_elsewhere and _can_share_poll():
@@ -194,6 +196,29 @@ class RunHandle:
                 await engine.child_waits.wait_for_entry(self._run, state.entries)
             else:
                 backoff.advance()
+
+    async def _check_children(self, children: AwaitedChildren) -> None:
+        """Raise if the saga waits for a descendant that needs an operator."""
+        # The next poll repeats a failed read, and scans report an unreadable journal.
+        with suppress(LogUnavailable, ValueError):
+            for run, state in await children.read(self._engine().journal):
+                if problem := await self._explain_parked_child(run.start, state):
+                    raise TransactionError(f"saga {self._id} is waiting: its child {problem}")
+
+    async def _explain_parked_child(self, child: SagaStart, state: SagaJournalState) -> str:
+        engine = self._engine()
+        if state.parked_steps:
+            return _describe_parked_step(child.saga, state)
+        command = format_command("sagas", "show", child.saga)
+        options = f"`{command}` lists the options; then ask for the result again"
+        if state.state is SagaState.FAILED_TO_COMPENSATE:
+            return f"{child.saga} has failed to compensate. {options}"
+        if not state.parked or child.run in engine.drivers:
+            return ""
+        await engine.takeovers.load(child.saga)  # the code of this process may continue it
+        if self._runs_elsewhere or engine.explain_blocked(child.run, state.entries):
+            return f"{child.saga} is parked, {_add_fixes(state.parked)}. {options}"
+        return ""
 
     @property
     def _runs_elsewhere(self) -> bool:
@@ -349,6 +374,18 @@ class RemoteHandle(RunHandle):
     def _rebuild_exception(self, cause: CompensationCause | None) -> Exception | None:
         """Return the cause as text, since the step that it names is not one of this service."""
         return None if cause is None else _to_step_failed(cause)
+
+
+def _describe_parked_step(saga: str, state: SagaJournalState) -> str:
+    command = format_command("sagas", "resume", saga, "--reason", "TEXT")
+    return (
+        f"{saga} is parked, {explain_parked_step(state.parked_steps[0])}. {STEP_FIXES}. Then run "
+        f"`{command}`, and ask for the result again. {STEP_FAILED_FIX}"
+    )
+
+
+def _add_fixes(reason: str) -> str:
+    return f"{reason}. {FUNCTION_FIXES}" if reason.startswith(FUNCTION_RAISED) else reason
 
 
 def _to_step_failed(cause: CompensationCause) -> StepFailed:

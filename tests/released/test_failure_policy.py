@@ -1,4 +1,7 @@
-"""A step keeps the policy with which it began, whether 0.9.0 or the present code continues it."""
+"""A step keeps the policy with which it began, whether 0.9.0 or the present code continues it.
+
+A saga function gets the policy of the process that runs it.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,8 @@ from syncpoint import Coordinator, Sagas, Settings, StepFailed, TransactionError
 behavior = sys.argv[1]
 settings = Settings(sweep_interval=0.05, drain_timeout=0.05)
 coordinator = Coordinator("sqlite:///log.db", cluster="shop", settings=settings)
-sagas = Sagas(coordinator, service="shop", backoff=0.001)
+options = {"undeclared_errors": "park"} if behavior == "typo, upgrade step" else {}
+sagas = Sagas(coordinator, service="shop", backoff=0.001, **options)
 may_stop = asyncio.Event()
 
 async def hang():
@@ -40,6 +44,9 @@ async def offer_collection() -> str:
 
 @sagas.saga
 async def order() -> str:
+    if behavior.startswith("typo"):
+        await offer_collection()
+        raise AttributeError
     try:
         return await ship()
     except StepFailed:
@@ -88,3 +95,13 @@ def test_0_9_0_resumes_a_step_that_was_parked_here(v0_9_0, present, program, tmp
     assert "is parked, step ship" in program(v0_9_0, "succeed")
     run(v0_9_0, "-m", "syncpoint", "sagas", "resume", "o1", "--reason", "fixed", cwd=tmp_path)
     assert program(v0_9_0, "succeed") == "shipped\n"
+
+
+@pytest.mark.parametrize(
+    ("behavior", "outcome"), [("typo", "was compensated"), ("typo, upgrade step", "is parked")]
+)
+def test_0_9_0_keeps_a_function_parked_only_after_the_upgrade_step(
+    v0_9_0, present, program, behavior, outcome
+):
+    assert "is parked" in program(present, "typo")
+    assert outcome in program(v0_9_0, behavior)

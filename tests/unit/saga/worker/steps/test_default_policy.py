@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import re
+import shlex
 import uuid
 from contextlib import suppress
 
+import asyncpg
 import httpx
 import psycopg
 import pymysql
 import pytest
+import requests
 import sqlalchemy
+import urllib3
 
 from syncpoint import Coordinator, SagaCompensated, Sagas, Settings, StepFailed, TransactionError
 from syncpoint._operations.admin.sagas import SagaReader, describe_saga, survey_sagas
@@ -35,6 +40,16 @@ class Refused(Exception):
 
 class ApiError(Exception):
     status_code = 500  # as in Django REST framework
+
+
+class StripeError(Exception):
+    def __init__(self, status):
+        self.http_status = status
+
+
+class BotocoreError(Exception):
+    def __init__(self, status):
+        self.response = {"Error": {}, "ResponseMetadata": {"HTTPStatusCode": status}}
 
 
 class Shop:
@@ -70,6 +85,7 @@ class Shop:
                 return "shipped"
             return "collected"
 
+        self.place_order = order
         self.order = order.with_id("order")
 
     @property
@@ -106,6 +122,18 @@ def create_missing_column_error():
     return raised.value
 
 
+def create_retry_error(status):
+    retry = urllib3.Retry(0, status_forcelist=[status])
+    with pytest.raises(urllib3.exceptions.MaxRetryError) as raised:
+        retry.increment("GET", "/", urllib3.HTTPResponse(status=status))
+    return raise_in_handler(requests.exceptions.RetryError(raised.value), raised.value)
+
+
+def raise_in_handler(error, handled):
+    error.__context__ = handled
+    return error
+
+
 def wrap(cause):
     error = RuntimeError("no parcel")
     error.__cause__ = cause
@@ -124,8 +152,16 @@ def wrap(cause):
         pymysql.OperationalError(2005, "Unknown MySQL server host"),
         pymysql.OperationalError(1205, "Lock wait timeout exceeded"),
         psycopg.OperationalError("connection refused"),
+        asyncpg.ConnectionDoesNotExistError("connection was closed in the middle of operation"),
+        asyncpg.CannotConnectNowError("the database system is starting up"),
+        StripeError(500),
+        StripeError(429),
+        BotocoreError(503),
+        create_retry_error(503),
+        raise_in_handler(Refused(), ConnectionError()),
+        ExceptionGroup("", [ConnectionError(), create_status_error(500)]),
     ],
-    ids=repr,
+    ids=lambda error: type(error).__name__,
 )
 async def test_network_error_is_retried_until_the_step_succeeds(error, transactional):
     shop = Shop(*[error] * LONG_OUTAGE, transactional=transactional)
@@ -161,6 +197,12 @@ def test_status_500_is_no_outage_for_consumers_and_transactions():
         pymysql.OperationalError(1054, "Unknown column 'carrier'"),
         psycopg.errors.UndefinedColumn(),
         psycopg.errors.ProgramLimitExceeded(),
+        asyncpg.UndefinedColumnError("carrier"),
+        StripeError(402),
+        BotocoreError(403),
+        create_retry_error(404),
+        raise_in_handler(AttributeError("typo"), ConnectionError()),
+        ExceptionGroup("", [ConnectionError(), KeyError("carrier")]),
     ],
     ids=lambda error: type(error).__name__,
 )
@@ -251,6 +293,87 @@ async def test_bug_in_function_parks_until_it_is_repaired_or_declared(fix, call)
     async with second.coordinator:
         await until(lambda: second.calls, timeout=600)
     assert first.calls + second.calls == ["pay", call]
+
+
+async def test_awaiting_a_cancelled_task_parks_the_saga():
+    shop = Shop()
+
+    @shop.sagas.saga
+    async def remind() -> None:
+        reminder = asyncio.create_task(asyncio.sleep(60))
+        reminder.cancel()
+        await reminder
+
+    async with shop.coordinator:
+        with pytest.raises(TransactionError, match="parked, the saga function raised Cancelled"):
+            await remind()
+
+
+def define_ancestors(shop, *, is_in_step=False):
+    """Return a saga whose grandchild is the order."""
+
+    @shop.sagas.step(harmless=True)
+    async def place() -> str:
+        return await shop.order()
+
+    @shop.sagas.saga
+    async def checkout() -> str:
+        return await (place() if is_in_step else shop.place_order())
+
+    @shop.sagas.saga
+    async def visit() -> str:
+        return await checkout()
+
+    return visit.with_id("visit")
+
+
+@pytest.mark.parametrize("is_in_step", [False, True])
+async def test_caller_of_an_ancestor_gets_the_fixes_for_a_parked_step(is_in_step):
+    shop = Shop(KeyError())
+    visit = define_ancestors(shop, is_in_step=is_in_step)
+    async with shop.coordinator:
+        with pytest.raises(TransactionError, match=r"step's `errors`.*repair the code") as raised:
+            await asyncio.wait_for(visit(), 60)
+        command = shlex.split(re.findall("`(syncpoint .*?)`", str(raised.value))[0])
+        assert command[1:3] == ["sagas", "resume"]
+        await intervene(shop.journal, command[3], resume)
+        assert await visit() == "shipped"
+
+
+async def test_caller_of_an_ancestor_gets_the_fixes_for_a_parked_function():
+    first = Shop(field="adress")
+    visit = define_ancestors(first)
+    async with first.coordinator:
+        with pytest.raises(TransactionError, match=r"saga's `errors`.*repair the code"):
+            await asyncio.wait_for(visit(), 60)
+    second = Shop(log=first.log)
+    visit = define_ancestors(second)
+    async with second.coordinator:
+        assert await visit() == "shipped"
+
+
+async def test_caller_waits_for_a_child_that_is_retried():
+    shop = Shop(*[ConnectionError()] * 15)
+    visit = define_ancestors(shop)
+    async with shop.coordinator:
+        assert await visit() == "shipped"
+
+
+async def test_caller_waits_for_a_saga_that_has_left_its_parked_child():
+    shop = Shop(KeyError())
+
+    @shop.sagas.step(harmless=True)
+    async def place() -> None:
+        await shop.order.start()
+
+    @shop.sagas.saga
+    async def checkout() -> None:
+        await place()
+        await asyncio.sleep(10)
+
+    async with shop.coordinator:
+        await checkout()
+    assert shop.calls == ["pay", "ship"]
 
 
 async def test_retry_limit_ends_a_test_with_a_lasting_network_error():
