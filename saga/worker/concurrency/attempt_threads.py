@@ -153,7 +153,7 @@ def watch_loop(loop: asyncio.AbstractEventLoop) -> None:
     original = loop.run_in_executor
     if getattr(original, "func", None) is not _run_in_executor:
         with suppress(AttributeError):  # the loop is an extension type without attributes
-            loop.run_in_executor = partial(_run_in_executor, original)  # type: ignore[method-assign]
+            loop.run_in_executor = partial(_run_in_executor, original)  # type: ignore[method-assign, assignment]
 
 
 def _has_no_effect(func: Callable[..., Any]) -> bool:
