@@ -102,7 +102,7 @@ def cancel(state: SagaJournalState, by: str, reason: str) -> InterventionResult:
 
 
 def compensate(state: SagaJournalState, by: str, reason: str) -> InterventionResult:
-    """Compensate a parked saga. If its function is parked, that does not run again."""
+    """Compensate a parked saga. If its function is parked, that calls no further step."""
     if result := _check_cancellable(state):
         return result
     if state.parked_steps and not state.parked:

@@ -48,7 +48,7 @@ class Checker:
         leased: The sagas whose step in that `try` has run.
         cleaned: The sagas whose step in that `finally` has run.
         uncovered: The sagas whose cleanup may be lost without notice: the function had reached
-            `finally` before its cancellation, or was parked, so that it does not run again.
+            `finally` before its cancellation, or was parked, and its replay may fall short.
         timeouts: By action, the enclosing timeout in each execution of its saga function.
         seen: How often each scenario was reached.
     """
