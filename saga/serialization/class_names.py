@@ -6,7 +6,7 @@ A name from the journal imports nothing.
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import TypeVar, cast
 
 _T = TypeVar("_T")
@@ -20,6 +20,23 @@ def qualify(cls: type) -> str:
 def get_short_name(qualified: str) -> str:
     """Return the last part of a qualified name."""
     return qualified.partition(":")[2].rpartition(".")[2]
+
+
+def has_base(cls: type, qualified: str) -> bool:
+    """Return whether a class is or inherits from the one with this name."""
+    return qualified in map(qualify, cls.__mro__)
+
+
+def derive_class(bases: Sequence[type[_T]], attributes: Mapping[str, object]) -> type[_T]:
+    """Create a subclass that has the qualified name of its first base."""
+    names = {"__module__": bases[0].__module__, "__qualname__": bases[0].__qualname__}
+    return cast("type[_T]", type(bases[0].__name__, tuple(bases), {**attributes, **names}))
+
+
+def merge_classes(classes: Sequence[type[_T]]) -> type[_T] | None:
+    """Return a class that an `except` for any of these classes of one name catches."""
+    roots = [cls for cls in classes if not any(base in classes for base in cls.__mro__[1:])]
+    return derive_class(roots, {}) if len(roots) > 1 else next(iter(roots), None)
 
 
 def get_loaded_class(qualified: str) -> type | None:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
+import re
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from enum import Enum, auto
@@ -33,7 +34,8 @@ from syncpoint.coordinator.sanitize import get_error_message
 from syncpoint.coordinator.values.hints import reachable_classes
 from syncpoint.coordinator.values.plain import read_model, write_model
 
-from .class_names import find_class, list_subclasses, qualify
+from .class_names import find_class, has_base, list_subclasses, merge_classes, qualify
+from .driver_errors import list_read_only_names
 from .pydantic_errors import (
     describe_validation_error,
     is_validation_error,
@@ -41,9 +43,9 @@ from .pydantic_errors import (
     write_validation_error,
 )
 from .snapshot_reader import ErrorPartReader
-from .snapshot_writer import ErrorPartWriter, list_attributes
+from .snapshot_writer import ErrorMasker, ErrorPartWriter, list_attributes
 from .snapshots import COLLECTION_TYPES, SCALAR_TYPES, ObjectSnapshot, Snapshot, TextSnapshot
-from .unrecorded import UnrecordedValue, UseReporter
+from .unrecorded import EarlierText, UnrecordedCause, UnrecordedValue, UseReporter
 from .values import MAX_VALUE_BYTES
 
 MAX_TEXT_CHARACTERS = 2000
@@ -53,9 +55,12 @@ _BUILTIN_TYPES = {
     **SCALAR_TYPES,
     **COLLECTION_TYPES,
 }
+_URL = re.compile(r"https?://\S+")
 _TEXT_ONLY = "text"
 _WHOLE_ERROR = ""
 """The key of a snapshot that holds all of an exception's state; null if that was too large."""
+_CAUSE = "__cause__"
+"""The key of a snapshot that holds an exception's cause, or only the name of its class."""
 _RESERVED_BYTES = 2048
 """Room for the names of the class."""
 
@@ -71,7 +76,8 @@ class ExceptionPayload(msgspec.Struct, omit_defaults=True):
         step: In a cause, a step or saga that declares its class.
         qualified: The qualified name of its class. Absent in the journals of 0.9.0 and earlier.
         namesakes: The qualified names of the other declared classes that are called `error`.
-        snapshots: For the same keys as `kinds`, snapshots that replace the parts.
+        snapshots: For the same keys as `kinds`, snapshots that replace the parts. Also the
+            attributes that 0.9.0 could not set, and `_CAUSE`.
     """
 
     error: str
@@ -103,11 +109,10 @@ class _Part(msgspec.Struct):
 
 def to_payload(error: Exception, max_bytes: int) -> ExceptionPayload:
     """Convert an exception to its stored form, without its largest parts if it is too large."""
-    name = type(error).__name__
     if is_validation_error(type(error)):
         state = {_WHOLE_ERROR: _to_json(write_validation_error(error))}
         text = _to_masked_text("", describe_validation_error(error))
-        return replace(_to_text_payload(name, text), snapshots=state)
+        return replace(_to_text_payload(type(error).__name__, text), snapshots=state)
     annotations = _annotations(type(error))
     attributes = list_attributes(error)
     args = {str(index): value for index, value in enumerate(error.args)}
@@ -119,13 +124,25 @@ def to_payload(error: Exception, max_bytes: int) -> ExceptionPayload:
         except Exception:  # even `isinstance` runs the code of a lazy object
             parts[key] = _Part(_to_json(f"<{type(value).__name__}>"), _TEXT_ONLY)
 
+    read_only = list_read_only_names(type(error))
+    extra = {
+        name: _to_json(ErrorPartWriter(error).write(attributes[name]))
+        for name in read_only
+        if name in attributes
+    }
+    for name in extra:
+        del parts[name], attributes[name]
+    if error.__cause__ is not None and not isinstance(error, SagaCompensated):
+        extra[_CAUSE] = _to_json(_write_cause(error))
+
     def assemble() -> ExceptionPayload:
+        snapshots = {key: p.snapshot for key, p in parts.items() if p.snapshot is not None}
         return ExceptionPayload(
-            name,
+            type(error).__name__,
             [parts[key].data for key in args],
             {key: parts[key].data for key in attributes},
             {key: part.kind for key, part in parts.items() if part.kind},
-            snapshots={key: p.snapshot for key, p in parts.items() if p.snapshot is not None},
+            snapshots=snapshots | extra,
         )
 
     # Handlers read attributes, which the arguments often repeat.
@@ -153,15 +170,39 @@ def from_payload(
             reader = replace(reader, annotated=list(reachable_classes(annotation)))
             return reader.read(_snapshot_decoder.decode(snapshot), path)
         if payload.kinds.get(key) == _TEXT_ONLY:
+            if report is not None and not payload.qualified:
+                return EarlierText(msgspec.json.decode(data), path)
             return reader.read(TextSnapshot(msgspec.json.decode(data)), path)
         return _decode_part(data, payload.kinds.get(key, ""), annotation)
 
-    return ErrorPartReader(report).build_error(
+    read_only = {k: v for k, v in payload.snapshots.items() if k in list_read_only_names(kind)}
+    fields = payload.fields | read_only
+    error = ErrorPartReader(report).build_error(
         kind,
         lambda reader: [read(reader, str(index), data) for index, data in enumerate(payload.args)],
-        lambda reader: {name: read(reader, name, data) for name, data in payload.fields.items()},
-        can_skip_new=bool(payload.qualified),  # an earlier release delivered `StepFailed`
+        lambda reader: {name: read(reader, name, data) for name, data in fields.items()},
+        is_earlier=not payload.qualified,
     )
+    if (cause := payload.snapshots.get(_CAUSE)) is not None:
+        error.__cause__ = _read_cause(_snapshot_decoder.decode(cause), kind, report)
+    return error
+
+
+def _write_cause(error: Exception) -> Snapshot:
+    """Record the driver's error that Django documents as the cause. Others may be private."""
+    if has_base(type(error), "django.db.utils:Error"):
+        return ErrorPartWriter(error).write(error.__cause__)
+    if type(error.__cause__) is UnrecordedCause:
+        return TextSnapshot(get_error_message(error.__cause__))
+    return TextSnapshot(type(error.__cause__).__name__)
+
+
+def _read_cause(snapshot: Snapshot, kind: type, report: UseReporter | None) -> BaseException | None:
+    path = f"{kind.__name__}.{_CAUSE}"
+    cause: BaseException = ErrorPartReader(report).read(snapshot, path)
+    if issubclass(type(cause), BaseException):
+        return cause
+    return None if report is None else UnrecordedCause(get_error_message(cause), path, report)
 
 
 def safe_str(value: object) -> str:
@@ -176,9 +217,13 @@ def safe_str(value: object) -> str:
 def _to_part(error: Exception, key: str, value: object, annotation: Any) -> _Part:
     """Encode an argument or attribute, with a snapshot unless plain JSON restores it exactly."""
     part, is_exact = _to_plain_part(value, annotation)
-    # An error with headers is a server's response, whose content the application did not choose.
-    is_foreign = vars(error).get("headers") is not None
+    # The application did not choose the content of a server's response, such as botocore's.
+    has_headers = vars(error).get("headers") is not None
+    is_foreign = has_headers or (type(value) is dict and "ResponseMetadata" in value)
     is_message = type(value) is str and value in get_error_message(error)
+    if part is not None and is_message and key.isdigit() and "response" in vars(error):
+        # It quotes the request's URL. A placeholder would break `"404" in str(error)`.
+        return replace(part, data=_to_json(_URL.sub(_mask_url, msgspec.json.decode(part.data))))
     if part is not None and is_exact and (is_message or not is_foreign):
         return part
     writer = ErrorPartWriter(error)
@@ -187,11 +232,19 @@ def _to_part(error: Exception, key: str, value: object, annotation: Any) -> _Par
         return part
     if isinstance(snapshot, ObjectSnapshot) and isinstance(snapshot.text, TextSnapshot):
         value = snapshot.text.text
-    if part is None or writer.has_masked:
+    if part is not None and is_exact and type(value) is dict and not is_secret(key, value):
+        # 0.9.0 ignores the snapshot, and still needs the other items.
+        writer.masker.learn(plain := msgspec.json.decode(part.data))
+        part.data = _to_json(writer.masker.mask_value(plain))
+    elif part is None or writer.has_masked:
         part = _Part(_to_json(_to_masked_text(key, value, writer.masker)), _TEXT_ONLY)
     if part.kind != _TEXT_ONLY or not isinstance(snapshot, TextSnapshot):
         part.snapshot = _to_json(snapshot)
     return part
+
+
+def _mask_url(url: re.Match[str]) -> str:
+    return ErrorMasker().mask_text(url[0])
 
 
 def _to_plain_part(value: object, annotation: Any) -> tuple[_Part | None, bool]:
@@ -223,7 +276,7 @@ def _has_same_types(copy: Any, value: Any) -> bool:
 def _to_masked_text(key: str, value: object, masker: SecretMasker | None = None) -> str:
     if is_secret(key, value):
         return VALUE_MASK
-    return safe_str((masker or SecretMasker()).mask_message(get_error_message(value)))
+    return safe_str((masker or ErrorMasker()).mask_message(get_error_message(value)))
 
 
 def _to_json(value: object) -> msgspec.Raw:
@@ -401,7 +454,8 @@ class DeclaredErrorCodec:
         kind = self._find_class(payload)
         error = self._rebuild(payload, kind, report)
         # Without a qualified name, `StepFailed` may be what the saga function got in its first run.
-        if report is not None and payload.qualified and type(error) is not kind:
+        is_rebuilt = kind is not None and qualify(type(error)) == qualify(kind)
+        if report is not None and payload.qualified and not is_rebuilt:
             problem = (
                 "is not one of its `errors` in this process. Declare and import the class; if it "
                 "was moved or renamed, also import it under its old name in its old module"
@@ -435,8 +489,9 @@ class DeclaredErrorCodec:
         if not payload.qualified:
             return next(iter(similar), None)
         # A factory makes several classes of one name, as botocore does for each client.
-        exact = next((cls for cls in similar if qualify(cls) == payload.qualified), None)
-        return find_class(payload.qualified, self.classes, payload.namesakes) or exact
+        exact = [cls for cls in similar if qualify(cls) == payload.qualified]
+        found = find_class(payload.qualified, self.classes, payload.namesakes)
+        return found or merge_classes(exact)
 
     def _find_remote_class(self, payload: ExceptionPayload) -> type[Exception] | None:
         """Match a class by its short name, since services need not share their modules."""

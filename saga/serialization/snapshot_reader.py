@@ -13,6 +13,7 @@ import msgspec
 from syncpoint.coordinator.runtime.frames import iter_frames
 
 from .class_names import find_class, get_loaded_class, get_short_name
+from .driver_errors import get_writable_class
 from .snapshots import (
     COLLECTION_TYPES,
     SCALAR_TYPES,
@@ -60,6 +61,13 @@ class ErrorPartReader(msgspec.Struct, frozen=True):
             with suppress(Exception):  # a class is missing, or its code raises
                 return self._read(snapshot, path)
             text = f"<{path}>"
+        if isinstance(snapshot, EnumSnapshot | ClassSnapshot) and self.report is not None:
+            # These are compared with `is`, which a placeholder cannot detect.
+            member = f".{snapshot.member}" if isinstance(snapshot, EnumSnapshot) else ""
+            self.report(
+                f"{path} is {snapshot.cls}{member}, which is missing or ambiguous in this process. "
+                "Define it at the top level of that module, or import it there, in every worker"
+            )
         return create_placeholder_class(path)(
             text, path, self.report, is_printable=self.is_printable, stored=snapshot
         )
@@ -70,14 +78,18 @@ class ErrorPartReader(msgspec.Struct, frozen=True):
         read_args: Callable[[ErrorPartReader], list[Any]],
         read_attributes: Callable[[ErrorPartReader], dict[str, Any]],
         *,
-        can_skip_new: bool = True,
+        is_earlier: bool = False,
     ) -> _E:
-        """Create an exception without `__init__`, which may take other arguments than `args`."""
+        """Create an exception without `__init__`, which may take other arguments than `args`.
+
+        With `is_earlier`, fail where the earlier release that recorded it did.
+        """
+        cls = cls if is_earlier else get_writable_class(cls)
         args = read_args(ErrorPartReader(self.report, self.annotated, (*self.errors, None), True))
         try:
             error = cls.__new__(cls, *args)
         except TypeError:
-            if not can_skip_new:
+            if is_earlier:
                 raise
             error = Exception.__new__(cls)
         reader = ErrorPartReader(self.report, self.annotated, (*self.errors, error))

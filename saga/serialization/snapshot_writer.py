@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 import math
 import operator
+import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from enum import Enum, Flag
@@ -21,7 +22,8 @@ import msgspec
 from syncpoint.coordinator.passwords import VALUE_MASK, SecretMasker, is_secret, iter_items
 from syncpoint.coordinator.sanitize import get_error_message
 
-from .class_names import qualify
+from .class_names import has_base, qualify
+from .driver_errors import list_diagnostic_names, read_diagnostics
 from .snapshots import (
     COLLECTION_TYPES,
     SCALAR_TYPES,
@@ -54,6 +56,14 @@ _COMMON_VALUES = (
 )
 _COMMON_OBJECTS = ("url", "request", "response", "error", "payment_intent")
 _LAZY_STRING = "django.utils.functional:Promise"
+_SIGNED_QUERY = re.compile(r"""([?&](?:key|sig|[\w-]{0,32}signature)=)[^\s&#'"]+""", re.IGNORECASE)
+
+
+class ErrorMasker(SecretMasker):
+    """Also masks the parameters that are credentials only in the query of a URL."""
+
+    def mask_text(self, text: str) -> str:
+        return _SIGNED_QUERY.sub(rf"\1{VALUE_MASK}", super().mask_text(text))
 
 
 class ErrorPartWriter:
@@ -64,7 +74,7 @@ class ErrorPartWriter:
         """A secret was left out."""
         self._errors = [error]
         self._printed_names = _list_printed_names(type(error))
-        self.masker = SecretMasker()
+        self.masker = ErrorMasker()
         self._remaining = MAX_SNAPSHOT_BYTES
         self._object_depth = 0
 
@@ -96,7 +106,7 @@ class ErrorPartWriter:
             return self._write_error(value)
         if issubclass(cls, str):
             return self._write_string(value, is_named_secret)
-        if _LAZY_STRING in map(qualify, cls.__mro__):
+        if has_base(cls, _LAZY_STRING):
             return self._write_scalar(str(value) or self._fill_plural(value))
         if issubclass(cls, dict) and not _has_any(cls, "__missing__", "__getattr__"):
             return self._write_dict(dict(value.items()), is_named_secret)
@@ -185,7 +195,8 @@ class ErrorPartWriter:
     def _write_object(self, value: Any) -> Snapshot:
         if inspect.isroutine(value):
             return self._write_text(value)
-        names = [*_COMMON_VALUES, *_COMMON_OBJECTS, *self._printed_names]
+        common = [*_COMMON_VALUES, *_COMMON_OBJECTS, *self._printed_names]
+        names = list_diagnostic_names(value) or common
         found, absent = _read_attributes(value, names)
         is_mapping = isinstance(value, Mapping) and not _has_any(type(value), "__missing__")
         if not found and not is_mapping:
@@ -266,7 +277,7 @@ def list_attributes(error: BaseException) -> dict[str, Any]:
         # Setting the `filename` of an `OSError` changes its message, even to None.
         and not (cls.__module__ == "builtins" and getattr(error, name) is None)
     }
-    return {**slots, **vars(error)}
+    return {**slots, **vars(error), **read_diagnostics(error)}
 
 
 def _parse_body(response: Any, masker: SecretMasker) -> object:

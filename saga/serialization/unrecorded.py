@@ -23,6 +23,9 @@ _LOGGING_FUNCTIONS = (
     *("logging.", "traceback.", "structlog.", "rich.", "loguru._logger._log"),
     *("sentry_sdk.utils.", "sentry_sdk.serializer.", "opentelemetry.sdk."),
     *("syncpoint.coordinator.sanitize.", "syncpoint.saga.serialization.exceptions.encode"),
+    "syncpoint.saga.serialization.tracebacks.",
+    "syncpoint.coordinator.runtime.retry.is_resource_exhaustion",
+    "syncpoint.coordinator.runtime.log_setup.find_sqlstate",
 )
 """Prefixes of functions that only describe an error. None of them wraps a saga function."""
 
@@ -133,6 +136,35 @@ class UnrecordedValue:
         raise ConfigurationError(reason)
 
 
+class UnrecordedCause(UnrecordedValue, Exception):
+    """Placeholder for a `__cause__`, which has to be an exception."""
+
+    __str__ = UnrecordedValue.__repr__
+
+    @property
+    def args(self) -> tuple[object, ...]:  # type: ignore[override]
+        """The arguments were not recorded either."""
+        return self._answer_logger((self._text,))
+
+
+class EarlierText:
+    """A value of which 0.9.0 or an earlier release recorded only the text.
+
+    It behaves as it did there, so that a replay takes the branches of the first run.
+    """
+
+    def __init__(self, text: str, path: str) -> None:
+        self._text = text
+        self._path = path
+
+    def __repr__(self) -> str:
+        return self._text
+
+    def __getattr__(self, name: str) -> NoReturn:
+        path = object.__getattribute__(self, "_path")
+        raise AttributeError(f"{path} has no {name!r}: an earlier release recorded only its text")
+
+
 def create_placeholder_class(path: str) -> type[UnrecordedValue]:
     """Return a class named after a value, for the `TypeError` of built-in code such as `re`."""
     return type(f"<unrecorded {path}>", (UnrecordedValue,), {})
@@ -180,6 +212,7 @@ def _is_logging() -> bool:
 def _is_printing_error() -> bool:
     return any(
         frame.f_code.co_name in ("__str__", "__repr__")
+        and frame.f_globals.get("__name__") != __name__
         and issubclass(type(frame.f_locals.get("self")), BaseException)
         for frame in iter_frames()
     )

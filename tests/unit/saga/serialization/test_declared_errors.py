@@ -428,13 +428,78 @@ def test_child_failure_keeps_its_cause() -> None:
     )
 
 
-def test_text_in_an_earlier_journal_parks_when_it_is_compared() -> None:
+def test_text_in_an_earlier_journal_replays_as_before() -> None:
     data = (
         b'{"error":"Refused","args":[],"fields":{"value":"Reason.FRAUD"},"kinds":{"value":"text"}}'
     )
-    assert isinstance(run_saga((Refused,), data, str).outcome, FunctionReturned)
-    with pytest.raises(TransactionError, match=r"Refused\.value was used"):
-        run_saga((Refused,), data, lambda e: e.value == Reason.FRAUD)
+    seen: list[object] = []
+
+    def read(error: Any) -> None:
+        value = error.value
+        seen.extend([f"{value}", bool(value), value == Reason.FRAUD, getattr(value, "name", None)])
+
+    assert isinstance(run_saga((Refused,), data, read).outcome, FunctionReturned)
+    assert seen == ["Reason.FRAUD", True, False, None]
+
+
+@pytest.mark.parametrize(
+    "address",
+    [
+        f"https://ada:{SECRET}@shop.example/",
+        *(f"https://shop.example/?{name}={SECRET}" for name in ("api_key", "key", "X-Signature")),
+    ],
+)
+def test_secret_in_a_url_is_not_recorded(address: str) -> None:
+    with pytest.raises(httpx.HTTPStatusError) as raised:
+        httpx.Response(404, request=httpx.Request("GET", address)).raise_for_status()
+    assert SECRET.encode() not in encode(raised.value)
+    assert_intact(raised.value, lambda e: ("404 Not Found" in str(e), e.request.url.host))
+    with pytest.raises(TransactionError, match=r"request\.url was used"):
+        read_in_saga(raised.value, lambda e: str(e.request.url))
+
+
+def test_response_of_botocore_is_masked() -> None:
+    metadata = {"HTTPHeaders": {"set-cookie": SECRET}}
+    error = Refused(response={"Error": {"Code": "NoSuchKey"}, "ResponseMetadata": metadata})
+    assert_intact(error, lambda e: e.response["Error"]["Code"])
+    assert SECRET.encode() not in encode(error)
+    assert json.loads(encode(error))["fields"]["response"]["Error"] == {"Code": "NoSuchKey"}
+
+
+def raise_from_cause() -> Exception:
+    error = Refused("no")
+    error.__cause__ = KeyError(SECRET)
+    return error
+
+
+@pytest.mark.parametrize(
+    "use",
+    [lambda c: isinstance(c, KeyError), lambda c: getattr(c, "code", 0), lambda c: c.args, str],
+)
+def test_use_of_the_cause_parks(use: Callable[[Any], object]) -> None:
+    with pytest.raises(TransactionError, match=r"Refused\.__cause__\S* was used"):
+        read_in_saga(raise_from_cause(), lambda e: use(e.__cause__))
+
+
+def test_error_with_a_cause_can_be_logged_and_raised_again() -> None:
+    error = raise_from_cause()
+    assert SECRET.encode() not in encode(error)
+    assert_intact(error, lambda e: (logger.warning("%s", e.__cause__, exc_info=e), str(e)))
+
+
+def test_missing_enum_parks_since_identity_cannot_be_detected() -> None:
+    data = encode(Refused(value=Reason.FRAUD)).replace(b"FRAUD", b"RENAMED")
+    with pytest.raises(TransactionError, match=r"Refused\.value is \S+:Reason\.RENAMED"):
+        run_saga((Refused,), data, lambda e: e.value is Reason.FRAUD)
+
+
+def test_class_that_a_factory_makes_for_each_client_is_caught() -> None:
+    class ClientError(Exception): ...
+
+    classes = [type("NoSuchKey", (ClientError,), {}) for _ in range(2)]
+    for cls in classes:
+        data = DeclaredErrorCodec([ClientError], "call()").encode(cls())
+        assert issubclass(get_caught_class((ClientError,), data), cls)
 
 
 def define_error(module: str) -> type[Exception]:
@@ -488,7 +553,7 @@ async def test_saga_handles_a_status_and_its_caller_gets_the_cause() -> None:
 
     @sagas.step(harmless=True, errors=(httpx.HTTPStatusError,))
     async def get_discount() -> int:
-        raise raise_httpx(json=BODY)
+        raise raise_httpx(json=BODY) from KeyError("ada")
 
     @sagas.saga(undeclared_errors="compensate")
     async def price(attribute: str, expected: int) -> int:
