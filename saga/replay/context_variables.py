@@ -32,7 +32,6 @@ logger = logging.getLogger("syncpoint.sagas")
 FRAMEWORK_PREFIXES = (
     "apsw.",
     "asgiref.",
-    "fastapi_",
     "flask.",
     "numpy.",
     "quart.",
@@ -51,17 +50,19 @@ FRAMEWORK_NAMES = frozenset(
         "client_init_debug",  # Sentry
         "current_allocator",  # NumPy
         "current_async_library_cvar",  # sniffio
-        "current_context",  # OpenTelemetry and decimal
-        "current_scope",  # Sentry
         "datadog_contextvar",  # ddtrace
         "deadlock_context",  # asgiref
         "decimal_context",  # decimal in pure Python
+        "fastapi_effective_route_context",  # FastAPI
         "isolation_scope",  # Sentry
         "loguru_context",  # Loguru
         "thread_sensitive_context",  # asgiref
     }
 )
 """Variables that libraries set for their own use. They need no search for their owner."""
+FRAMEWORK_VALUE_MODULES = ("decimal", "opentelemetry.", "sentry_sdk.")
+COMMON_NAMES = frozenset({"current_context", "current_scope"})
+"""Names that applications use too. The type of the value tells whether a library has set one."""
 
 DECIMAL_CONTEXT = "decimal.getcontext()"
 """The name under which the `decimal` context is recorded. 0.3.0 leaves such a saga to others."""
@@ -201,6 +202,10 @@ class ContextVariables:
             and variable.name not in self._ignored
             and variable.name not in FRAMEWORK_NAMES
             and not variable.name.startswith(FRAMEWORK_PREFIXES)
+            and not (
+                variable.name in COMMON_NAMES
+                and type(value).__module__.startswith(FRAMEWORK_VALUE_MODULES)
+            )
             and not _has_default_value(variable, context)
         }
 

@@ -1,19 +1,22 @@
 """Tell the application's context variables from those that libraries keep for themselves.
 
 A `ContextVar` does not know where it was created. It counts as the application's if the
-application's own modules, classes, objects or closures refer to it. The application consists of the
-modules that are not installed, and the distributions that create `Sagas` or define its functions.
+application's own modules, classes, objects or closures refer to it, or if one of its functions
+creates a variable of that name. The application consists of the modules that are not installed, and
+the distributions that create `Sagas` or define its functions.
 """
 
 from __future__ import annotations
 
+import dis
 import gc
 import sys
-from collections.abc import Callable, Collection, Iterable
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextvars import ContextVar
 from functools import cache, partial
 from pathlib import Path
-from types import CellType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from types import CellType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
 from syncpoint.coordinator.runtime import frames
@@ -25,9 +28,11 @@ MAX_REFERENCES = 1000
 MAX_LIBRARY_NAMES = 1000
 """Bounds the searches if a library generates the names of its variables."""
 
-_CONTAINERS = frozenset(
-    {dict, list, tuple, set, frozenset, SimpleNamespace}
-    | {CellType, MethodType, partial, property, classmethod, staticmethod}
+_COLLECTIONS = frozenset({dict, defaultdict, list, tuple, set, frozenset})
+_CONTAINERS = (
+    _COLLECTIONS
+    | {SimpleNamespace, CellType, MethodType, partial, property, classmethod, staticmethod}
+    | {type(cache(print))}  # the result of `cache` and `lru_cache`
 )
 
 
@@ -39,7 +44,7 @@ class VariableOwners:
         self._list_code = list_code
         callers = (frame for frame in frames.iter_frames() if not frames.is_syncpoint_frame(frame))
         self._creator = next(map(frames.get_package, callers), "")
-        self._own: set[ContextVar[Any]] = set()
+        self._own: set[ContextVar[Any] | str] = set()
         self._library_names: set[str] = set()
 
     def select_own(self, variables: Collection[ContextVar[Any]]) -> list[str]:
@@ -48,16 +53,21 @@ class VariableOwners:
         is_known = self._library_names.issuperset(each.name for each in unknown)
         if not is_known and len(self._library_names) < MAX_LIBRARY_NAMES:
             self._own = _find_variables(list(self._list_code()), self._creator)
-            self._library_names.update(each.name for each in unknown if each not in self._own)
+            self._library_names.update(each.name for each in unknown if not self._is_own(each))
         return sorted(each.name for each in variables if self._is_own(each))
 
     def _is_own(self, variable: ContextVar[Any]) -> bool:
+        if variable in self._own or variable.name in self._own:
+            return True
         # A library that keeps the tenant does so for the application.
-        return variable in self._own or "tenant" in variable.name.lower()
+        return "tenant" in variable.name.lower()
 
 
-def _find_variables(code: list[object], creator: str) -> set[ContextVar[Any]]:
-    """Return the variables that the application refers to, without running any of its code."""
+def _find_variables(code: list[object], creator: str) -> set[ContextVar[Any] | str]:
+    """Return the variables that the application refers to, and the names that it gives to others.
+
+    None of the application's code is run.
+    """
     code_modules = {_get_module_name(each) for each in code} - {""}
     code_modules = {name for name in code_modules if not _is_syncpoint(name)}
     namespaces = _list_application_modules({creator, *map(_get_package, code_modules)})
@@ -67,14 +77,16 @@ def _find_variables(code: list[object], creator: str) -> set[ContextVar[Any]]:
         if type(each) is FunctionType and each.__globals__.get("__name__") in code_modules:
             namespaces[f"globals of {each.__module__}"] = each.__globals__
     level = [*code, *(value for each in namespaces.values() for value in list(each.values()))]
-    found = set()
+    found: set[ContextVar[Any] | str] = set()
     seen = {}  # it holds the objects, so that no id is reused
     for _ in range(MAX_DEPTH):
         following = []
         for value in level:
             if type(value) is ContextVar:
                 found.add(value)
-            elif id(value) not in seen:
+            elif type(value) is CodeType:
+                found.update(_list_created_names(value))
+            elif gc.is_tracked(value) and id(value) not in seen:  # skips strings and numbers
                 seen[id(value)] = value
                 following += _list_references(value, own_modules)
         level = following
@@ -87,10 +99,29 @@ def _list_references(value: Any, own_modules: set[str]) -> list[object]:
     if kind not in _CONTAINERS and _get_module_name(value) not in own_modules:
         return []
     if kind is FunctionType:  # without its globals, which are a library's if that has wrapped it
-        return [*(value.__closure__ or ()), value.__defaults__, value.__kwdefaults__]
-    if kind in (dict, list, tuple, set, frozenset) and len(value) > MAX_REFERENCES:
+        defaults = value.__defaults__, value.__kwdefaults__
+        return [value.__code__, *(value.__closure__ or ()), *defaults]
+    if kind in _COLLECTIONS and len(value) > MAX_REFERENCES:
         return []
     return gc.get_referents(value)
+
+
+def _list_created_names(code: CodeType) -> Iterator[str]:
+    """Yield each literal name in a call of `ContextVar` in a function or its nested functions."""
+    if "ContextVar" in code.co_names:
+        is_in_call = False
+        for instruction in dis.get_instructions(code):
+            if instruction.opname == "LOAD_CONST" and type(instruction.argval) is str:
+                if is_in_call:
+                    yield instruction.argval
+                is_in_call = False
+            elif instruction.argval == "ContextVar":
+                is_in_call = True
+            elif instruction.opname.startswith("CALL"):
+                is_in_call = False
+    for constant in code.co_consts:
+        if type(constant) is CodeType:
+            yield from _list_created_names(constant)
 
 
 def _get_module_name(value: Any) -> str:

@@ -35,7 +35,9 @@ from contextvars import ContextVar
 region = ContextVar("region")
 """
 APPLICATION = """
+import functools
 import json
+from collections import defaultdict
 from contextvars import Context, ContextVar
 
 import common
@@ -56,6 +58,18 @@ class Request:
         self.session = ContextVar("session")
 
 request = Request()
+like_libraries = [ContextVar(name) for name in ("current_context", "current_scope", "fastapi_user")]
+shards = defaultdict(list, first=[ContextVar("shard")])
+
+@functools.cache
+def get_variable(name):
+    return ContextVar(name)
+
+class Middleware:
+    def __init__(self):
+        self.account = ContextVar("account")
+
+tracer.middleware = Middleware()  # only a library's object refers to it, like `app.state`
 
 def define_step():
     plan = ContextVar("plan")
@@ -85,7 +99,8 @@ def start(prepare):
 
 def main():
     own = [user, by_name["locale"], Request.current, request.session, define_step()]
-    own += [common.region, exported]
+    own += [common.region, exported, *like_libraries, *shards["first"], get_variable("cached")]
+    own += [tracer.middleware.account, ContextVar("local")]
     cases = [lambda: None, library.select_tenant, *(lambda v=v: v.set(1) for v in own)]
     with coordinator.blocking:
         print(json.dumps([Context().run(start, prepare) for prepare in cases]))
@@ -131,6 +146,8 @@ def test_only_the_variables_of_the_application_reject_a_start(
     rejected = run_python("-c", "import shop; shop.main()", path=path)
 
     own = ["user", "locale", "request", "session", "plan", "region", "exported"]
+    own += ["current_context", "current_scope", "fastapi_user", "shard", "cached"]
+    own += ["account", "local"]
     assert rejected == [None, "current_tenant", *own]
 
 
@@ -144,3 +161,38 @@ def test_variables_of_frameworks_do_not_reject_a_start():
     # Sentry's middleware sets variables that no list of names has.
     assert "sentry_asgi_middleware_applied" in report["fastapi"]["variables"]
     assert "sentry_wsgi_middleware_applied" in report["flask"]["variables"]
+
+
+UNCONFIGURED_DJANGO = """
+import asyncio
+import threading
+
+import django.db
+from asgiref.sync import async_to_sync, sync_to_async
+from syncpoint import Coordinator, Sagas
+
+coordinator = Coordinator("memory:", cluster="shop")
+sagas = Sagas(coordinator)
+
+@sagas.saga
+async def ship() -> int:
+    return 1
+
+async def main():
+    has_ended = threading.Event()
+    async with coordinator:
+        waiting = asyncio.create_task(sync_to_async(has_ended.wait)())
+        try:
+            print(await asyncio.create_task(ship()))
+        finally:
+            has_ended.set()
+            await waiting
+
+async_to_sync(main)()
+"""
+
+
+def test_start_does_not_wait_for_a_busy_thread_if_django_is_only_imported(tmp_path):
+    (tmp_path / "program.py").write_text(UNCONFIGURED_DJANGO)
+
+    assert run_python(str(tmp_path / "program.py")) == 1
