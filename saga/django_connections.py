@@ -36,6 +36,7 @@ def outside_atomic(subject: str) -> Iterator[None]:
 
     Raises:
         ConfigurationError: `subject`, such as "saga pay", would outlive a block's rollback.
+        TransactionError: A block around the caller's transactional function has written.
     """
     if _check_own_thread(subject) and (answer := _ask_waiting_thread()):
         try:
@@ -43,6 +44,7 @@ def outside_atomic(subject: str) -> Iterator[None]:
         except TimeoutError:
             answer.cancel()
             raise _busy_thread_error(subject) from None
+    _reject_surrounding_writes()
     token = _is_checked.set(True)
     try:
         yield
@@ -83,13 +85,35 @@ def _check_own_thread(subject: str) -> bool:
     return False
 
 
+def _reject_surrounding_writes() -> None:
+    """Keep a transactional function that only starts sagas from committing before a block's writes.
+
+    Joining rejects the writes of a surrounding block, as the function's first query would.
+    """
+    if "django.db" not in sys.modules or (transaction := active_transaction()) is None:
+        return
+    blocks = [
+        block
+        for connection in filter(_is_enlisted, list_connections())
+        for block in connection.syncpoint_hooks.blocks
+        if block.transaction is transaction
+    ]
+    if not any(block.has_joined for block in blocks):
+        for block in blocks:
+            if _has_plain_block(block.surrounding_blocks):
+                block.join()
+
+
+def _has_plain_block(atomic_blocks: list[Any]) -> bool:
+    return not all(block._from_testcase for block in atomic_blocks)
+
+
 def _list_in_plain_block() -> list[Any]:
     """Return this thread's connections that are in a block other than that of a `TestCase`."""
     return [
         connection
         for connection in list_connections()
-        if not all(block._from_testcase for block in connection.atomic_blocks)
-        and not _is_enlisted(connection)
+        if _has_plain_block(connection.atomic_blocks) and not _is_enlisted(connection)
     ]
 
 
@@ -122,7 +146,7 @@ def _ask_waiting_thread() -> Future[str | None] | None:
     """Run `_find_open_alias` in another thread that waits for the caller in `async_to_sync`."""
     asgiref = sys.modules.get("asgiref.sync")
     executor = asgiref and getattr(asgiref.AsyncToSync.executors, "current", None)
-    if executor is not None:
+    if executor is not None and sys.modules["django.conf"].settings.configured:
         with suppress(RuntimeError):  # it is this thread, or it no longer waits
             return executor.submit(_find_open_alias)  # type: ignore[no-any-return]
     return None
@@ -134,7 +158,7 @@ def _reject(subject: str, alias: str | None) -> None:
             f"{subject} was rejected in Django's atomic() block or ATOMIC_REQUESTS on {alias!r}, "
             "whose rollback would not undo it: do the block's work in a transactional function, "
             "replace ATOMIC_REQUESTS with syncpoint.django.atomic_requests(), or make the call "
-            "after the block"
+            "after the block, from a signal receiver or the admin with transaction.on_commit"
         )
 
 

@@ -574,6 +574,15 @@ class _Block:
         transaction.before_commit(self._check_before_commit)
         transaction.after_end(self._end)
 
+    @property
+    def has_joined(self) -> bool:
+        return bool(self.branch or self._test_savepoint)
+
+    @property
+    def surrounding_blocks(self) -> list[Any]:
+        """The `atomic()` blocks that were open when the global transaction began."""
+        return list(self._outer["atomic_blocks"])
+
     def _close_later(self) -> None:
         """Abort, but keep the connection from Django's pool while a branch may run on it."""
         if _get_driver_connection(self.connection) is not None:

@@ -14,6 +14,7 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django.conf import settings
 from django.contrib.auth.models import User
 from django.db import connections, transaction
+from django.db.models.signals import post_delete, post_save
 from django.test import TestCase, TransactionTestCase
 
 from syncpoint import ConfigurationError, Coordinator, Sagas, TransactionAborted, TransactionError
@@ -23,7 +24,7 @@ from tests.support.django_project.models import Order
 from tests.support.django_project.shop import coordinator
 from tests.support.waiting import PATIENCE
 
-FIXES = r"atomic\(\).*transactional function.*atomic_requests\(\).*after the block"
+FIXES = r"atomic\(\).*transactional function.*atomic_requests\(\).*after the block.*on_commit"
 TOMORROW = timedelta(days=1)
 
 sagas = Sagas(coordinator, service="shop")
@@ -161,6 +162,15 @@ class Common:
                 "/", work=coordinator.transactional(transaction.atomic(lambda s=start: s()))
             )
 
+    def test_transactional_function_cannot_start_before_the_writes_of_a_block(self):
+        before = count()
+        for index, start in enumerate(self.starts):
+            with transaction.atomic():
+                Order.objects.create(name=f"uncommitted {index}")
+                with pytest.raises(TransactionError, match="into the transactional function"):
+                    coordinator.transactional(lambda s=start: s())()
+        assert count() == before
+
     def test_view_may_start_under_the_middleware(self):
         for database in connections.settings.values():
             self.enterContext(patch.dict(database, ATOMIC_REQUESTS=False))
@@ -215,6 +225,27 @@ class Committing(Common, TransactionTestCase):
             self.client.get("/", work=register)
             self.client.get("/", work=coordinator.transactional(lambda call=register: call()))
         assert count() == before + 4
+
+    def test_receiver_in_a_block_of_django_needs_a_callback(self):
+        def receive(**_):
+            react()
+
+        for signal in (post_save, post_delete):
+            signal.connect(receive, Order)
+            self.addCleanup(signal.disconnect, receive, Order)
+        before = count()
+        react = pay.enqueue
+        order = Order.objects.create(name="saved")  # `save()` sends its signal outside any block
+        writes = [order.delete, partial(Order.objects.get_or_create, name="created")]
+        for write in writes:
+            with pytest.raises(ConfigurationError, match=FIXES):
+                write()
+        assert count() == before + 1
+
+        react = partial(transaction.on_commit, pay.enqueue)
+        for write in writes:
+            write()
+        assert count() == before + 3
 
     def test_callback_cannot_start_in_a_block_of_its_own(self):
         errors = []
