@@ -21,7 +21,7 @@ from contextlib import suppress
 from contextvars import copy_context
 from hashlib import blake2b
 from random import Random
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from syncpoint.coordinator.errors import (
     ConfigurationError,
@@ -88,6 +88,13 @@ MAX_REFUSALS = 1000
 """Calls in one activation that raise at once. A loop that catches more would block the process."""
 
 
+class StepCall(NamedTuple):
+    """A step's name, and the digest of its arguments."""
+
+    name: str
+    digest: str
+
+
 class FunctionRunner(DeterministicLoop):
     """The event loop of one saga function, driven by responses. It does not access the log."""
 
@@ -109,7 +116,7 @@ class FunctionRunner(DeterministicLoop):
         """The thread of a synchronous function; None for a coroutine function."""
         self.can_retry_on_shortage = False
         """Treat a resource shortage in the function as temporary, rather than as its outcome."""
-        self.skipped_steps: list[str] = []
+        self.skipped_steps: list[StepCall] = []
         """The steps that its tasks called after it was cancelled or had raised an exception."""
         self.missing_await = ""
         """Describes the first call without `await`, with its location."""
@@ -132,6 +139,7 @@ class FunctionRunner(DeterministicLoop):
         self._random: Random | None = None
         self._has_warned = False
         self._is_cancelled = False
+        self._activations = 0
         self._refusals = 0
         self._newer_code_error: RecordedByNewerCode | None = None
         self._unrecorded_use = ""
@@ -170,6 +178,7 @@ class FunctionRunner(DeterministicLoop):
             ProtocolError: The function does not wait for `key`.
             TransactionError: The function performed I/O outside a step.
         """
+        self._activations += 1
         self.clock_ms = max(self.clock_ms, clock_ms)
         self.has_read_clock = False
         if not self.is_paused:  # a version query continues the activation
@@ -194,6 +203,15 @@ class FunctionRunner(DeterministicLoop):
             self.is_paused = False
             self.prioritize_last_ready()
         return self._activate()
+
+    def find_newest_calls(self) -> tuple[int, set[StepCall]]:
+        """Return the last activation that has unanswered step calls, and those calls.
+
+        Activations are numbered from 0, which is also returned if there is no such call.
+        """
+        calls = [(each.activation, each.call) for each in self._waiting.values() if each.call]
+        newest = max((activation for activation, _ in calls), default=0)
+        return newest, {call for activation, call in calls if activation == newest}
 
     def cancel(self) -> None:
         """Cancel all tasks of a cancelled saga, and collect the steps that their cleanup calls."""
@@ -304,7 +322,7 @@ class FunctionRunner(DeterministicLoop):
                 "cannot run it: make one `Sagas(coordinator)`, and import it everywhere"
             )
         if self._is_cancelled:
-            self.skipped_steps.append(step.name)
+            self.skipped_steps.append(StepCall(step.name, digest))
         if self.is_dropped:
             await self._exit_dropped()
         await self.raise_deferred_cancellation()
@@ -321,7 +339,7 @@ class FunctionRunner(DeterministicLoop):
             key, step.name, arguments, step.policy, self.missing_await, context, undeclared
         )
         self._seen_values.append(arguments)
-        match await self._issue(key, command):
+        match await self._issue(key, command, StepCall(step.name, digest)):
             case StepResult(value):
                 self._seen_values.append(value)
                 try:
@@ -429,8 +447,10 @@ class FunctionRunner(DeterministicLoop):
             raise GeneratorExit(f"{self.saga_function} is not run any more")
         await self.wait_forever()
 
-    def _issue(self, key: StepId, command: SagaCommand) -> asyncio.Future[CommandResponse]:
-        waiter = self._waiting[key] = _ResponseFuture(key, self)
+    def _issue(
+        self, key: StepId, command: SagaCommand, call: StepCall | None = None
+    ) -> asyncio.Future[CommandResponse]:
+        waiter = self._waiting[key] = _ResponseFuture(key, self, call, self._activations)
         self.commands.append(command)
         return waiter
 
@@ -536,8 +556,12 @@ unawaited.add_listener(_note_missing_await)
 class _ResponseFuture(asyncio.Future[CommandResponse]):
     """Future for a step or version. If cancelled, it stays pending until the response arrives."""
 
-    def __init__(self, key: StepId, run: FunctionRunner) -> None:
+    def __init__(
+        self, key: StepId, run: FunctionRunner, call: StepCall | None, activation: int
+    ) -> None:
         super().__init__(loop=run)
+        self.call = call
+        self.activation = activation
         self._run = run
         self._key = key
         self._is_abandoned = False

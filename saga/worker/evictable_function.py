@@ -31,7 +31,7 @@ from ..core.events import (
 from ..core.next_action import with_outcome
 from ..definition.saga import SagaDefinition
 from ..replay.context_variables import SagaContext
-from ..replay.runner import FunctionRunner
+from ..replay.runner import FunctionRunner, StepCall
 from ..serialization.tracebacks import CapturedTraceback
 from .concurrency.thread_pool import SagaThreadPool
 
@@ -67,7 +67,7 @@ class EvictableFunction:
         self._threads = threads
         self._context = context
         self._runner: FunctionRunner | None = None
-        self._skipped_steps: list[str] = []
+        self._skipped_steps: list[StepCall] = []
         self._history: list[StartFunction | ResumeFunction] = []
 
     @property
@@ -119,18 +119,34 @@ class EvictableFunction:
         """End the execution of a saga that is compensated, and return the steps that this skips.
 
         Raises:
-            ResourceExhausted: The function was evicted, and cannot be replayed now.
+            ResourceExhausted: The function cannot be replayed now.
         """
         try:
             if self._history:
                 runner = self._load()
+                activation, interrupted = runner.find_newest_calls()
                 Context().run(runner.cancel)
                 self._skipped_steps = runner.skipped_steps
+                if activation:
+                    cleanup = self._find_cleanup_before(activation)
+                    self._skipped_steps += [call for call in cleanup if call in interrupted]
         except TransactionError:
             pass  # compensation must also work if the function does not replay
         finally:
             self.drop()
-        return self._skipped_steps
+        return [call.name for call in self._skipped_steps]
+
+    def _find_cleanup_before(self, activation: int) -> list[StepCall]:
+        """Return the calls that the function would make if cancelled just before `activation`.
+
+        An interrupted call that is among them is cleanup. Nothing else tells it from an ordinary
+        call, because `finally` usually runs without an exception.
+        """
+        self.evict()
+        del self._history[activation:]
+        runner = self._load()
+        Context().run(runner.cancel)
+        return runner.skipped_steps
 
     def drop(self) -> None:
         """Abandon the execution permanently."""

@@ -296,8 +296,6 @@ class Steps:
         try:
             await self.lease(saga)
             await asyncio.sleep(seconds)
-            # From here on, a cancellation interrupts the cleanup like any other step.
-            self._process.world.checker.uncovered.add(saga)
         finally:
             await self.clean_up(saga)
 

@@ -47,8 +47,8 @@ class Checker:
         with_cleanup: The sagas whose function has entered a `try` with a step in `finally`.
         leased: The sagas whose step in that `try` has run.
         cleaned: The sagas whose step in that `finally` has run.
-        uncovered: The sagas whose cleanup may be lost without notice: the function had reached
-            `finally` before its cancellation, or was parked, and its replay may fall short.
+        uncovered: The sagas whose cleanup may be lost without notice: the function was parked, and
+            its replay may fall short.
         timeouts: By action, the enclosing timeout in each execution of its saga function.
         seen: How often each scenario was reached.
     """
@@ -235,7 +235,8 @@ class Checker:
     def _check_end(self, saga: str, outcome: SagaState) -> None:
         self._count_end(saga, outcome)
         if outcome is SagaState.FAILED_TO_COMPENSATE:
-            lacks_cleanup = saga in self.with_cleanup - self.cleaned
+            is_unclean = saga in self.with_cleanup - self.cleaned
+            lacks_cleanup = is_unclean or self._has_interrupted_cleanup(saga)
             is_overruled = saga in self.stopped | self.overruled
             if not (is_overruled or lacks_cleanup or self._has_failed_descendant(saga)):
                 self.report("disclosure", f"{saga} is {outcome}, although nothing failed")
@@ -270,6 +271,11 @@ class Checker:
         if (remaining := self.effects[saga]) != expected:
             detail = f"{saga} is {outcome} with {sorted(remaining)}, not {sorted(expected)}"
             self.report("effects", detail)
+
+    def _has_interrupted_cleanup(self, saga: str) -> bool:
+        """Return whether a cleanup step has no recorded outcome, so that it may not have run."""
+        steps = self.states[saga].steps.values()
+        return any(step.started.name == "clean_up" and step.outcome is None for step in steps)
 
     def _count_end(self, saga: str, outcome: SagaState) -> None:
         state, seen = self.states[saga], self.seen

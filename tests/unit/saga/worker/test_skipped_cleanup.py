@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+from contextlib import asynccontextmanager
 
 import pytest
 
@@ -43,6 +44,7 @@ class Shop:
         self.coordinator = Coordinator(log, cluster="shop", settings=QUICK)
         self.sagas = sagas = Sagas(self.coordinator, service="shop", run=run)
         self.calls = []
+        self.is_down = False
         self.can_release = asyncio.Event()
         self.can_release.set()
 
@@ -58,6 +60,8 @@ class Shop:
         @sagas.step(harmless=True)
         async def clean_up() -> None:
             self.calls.append("clean_up")
+            if self.is_down:
+                raise ConnectionError
 
         @sagas.step(pivot=True, limit=sagas.limit("bank", per_second=0.001))
         async def charge() -> None:
@@ -161,6 +165,100 @@ async def test_shutdown_skips_no_step(log):
         await second.sagas.send("order", "approved")
         await second.sagas.handle("order").result()
     assert second.calls == ["clean_up"]
+
+
+async def cancel_during_outage(shop, define):
+    """Cancel the saga function `define(notify)` while its step `notify` is retried."""
+
+    @shop.sagas.step(harmless=True)
+    async def notify(text: str) -> None:
+        shop.calls.append(text)
+        if text != "begun":
+            raise ConnectionError
+
+    review = shop.sagas.saga(define(notify))
+    async with shop.coordinator:
+        await review.with_id("order").start()
+        await until(lambda: "ended" in shop.calls)
+        handle = shop.sagas.handle("order")
+        await handle.cancel("not needed")
+        await handle.result()
+
+
+def define_with_finally(notify):
+    async def review() -> None:
+        try:
+            await notify("begun")
+        finally:
+            await notify("ended")
+
+    return review
+
+
+def define_with_context_manager(notify):
+    @asynccontextmanager
+    async def notifying():
+        try:
+            yield
+        finally:
+            await asyncio.gather(notify("ended"))
+
+    async def review() -> None:
+        async with notifying():
+            await notify("begun")
+
+    return review
+
+
+def define_with_fallback(notify):
+    async def review() -> None:
+        try:
+            await notify("begun")
+            raise Declined
+        except Declined:
+            await notify("ended")
+
+    return review
+
+
+def define_with_earlier_handler(notify):
+    async def review() -> None:
+        try:
+            await notify("begun")
+        except asyncio.CancelledError:
+            await notify("cancelled")
+            raise
+        await notify("ended")
+
+    return review
+
+
+@pytest.mark.parametrize("define", [define_with_finally, define_with_context_manager])
+async def test_cancellation_that_interrupts_a_cleanup_step_names_it(log, define):
+    with pytest.raises(CompensationFailed, match="notify was skipped by the cancellation"):
+        await cancel_during_outage(Shop(log), define)
+
+
+@pytest.mark.parametrize("define", [define_with_fallback, define_with_earlier_handler])
+async def test_cancellation_that_interrupts_an_ordinary_step_compensates(log, define):
+    with pytest.raises(SagaCompensated):
+        await cancel_during_outage(Shop(log), define)
+
+
+@pytest.mark.parametrize("kind", ["async", "sync"])
+async def test_cleanup_step_that_a_shutdown_and_a_cancellation_interrupt_is_named(log, kind):
+    first, operator, second = Shop(log, kind), Shop(log, kind, run=False), Shop(log, kind)
+    first.is_down = second.is_down = True
+    async with first.coordinator:
+        await first.start()
+        await first.sagas.send("order", "approved")
+        await until(lambda: "clean_up" in first.calls)
+    async with operator.coordinator:
+        await operator.sagas.handle("order").cancel("not needed")
+    async with second.coordinator:
+        with pytest.raises(CompensationFailed, match=SKIPPED):
+            await second.sagas.handle("order").result()
+    assert second.calls == ["release"]
 
 
 class Declined(Exception):
