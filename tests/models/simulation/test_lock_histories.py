@@ -115,6 +115,7 @@ class Process:
         self.identity = world.register.identity
         self.awaited_locks: dict[object, object] = {}
         self.releasing: dict[object, bool] = {}
+        self.participants: dict[str, object] = {}
         self.members = self
         self.cluster = self
         self.ids = self
