@@ -277,7 +277,7 @@ def is_network_error_of_step(error: BaseException) -> bool:
     """Like `is_network_error`, but with the HTTP status 500, more clients, and no invalid requests.
 
     A step may be retried without limit for these, so its own bugs must not be among them. Neither
-    is one that occurs beside a network error in a group, or while the step handles such an error.
+    is one that occurs in a group with a network error, or while the step handles such an error.
     """
     if isinstance(error, BaseExceptionGroup):
         return all(map(is_network_error_of_step, error.exceptions))

@@ -100,7 +100,7 @@ class RecordCommand(msgspec.Struct, frozen=True, gc=False):
 
 
 class OversizedCommand(msgspec.Struct, frozen=True, gc=False):
-    """Stands for a command or result that is too large to record. There is no response.
+    """Replaces a command or result that is too large to record. There is no response.
 
     It parks the saga, unless the journal shows that the function has already continued from here.
     """

@@ -481,7 +481,7 @@ def _close(coroutine: Any, rounds: int = MAX_CLOSE_ROUNDS) -> bool:
     """Close a coroutine, even if it awaits in its `finally` blocks; False if it never stops.
 
     One that catches `GeneratorExit` in a loop is leaked. The garbage collector, even at exit, would
-    close it outside its event loop, where every call raises at once and the loop never ends.
+    close it outside its event loop, where every call raises immediately and the loop never ends.
     """
     for _ in range(rounds):
         awaited = _list_awaited_coroutines(coroutine)

@@ -85,7 +85,7 @@ from .loop import DeterministicLoop
 _T = TypeVar("_T")
 
 MAX_REFUSALS = 1000
-"""Calls in one activation that raise at once. A loop that catches more would block the process."""
+"""Calls in one activation that raise immediately. Catching more would block the process."""
 
 
 class StepCall(NamedTuple):

@@ -44,7 +44,6 @@ from ..connection.server_connection import RESPONSE_TIMEOUT, ServerConnection
 from ..managed.base import BranchContext
 from ..managed.external import AnyManagedConnection
 from ..sql import statements, table_locks, time_limits, unpreparable
-from ..sql.function_sources import READ_SOURCES
 from ..sql.responses import (
     DatabaseUnavailable,
     PostgresReply,
@@ -66,6 +65,14 @@ STILL_OPEN = Vote(VoteKind.READY, reason="its branch must be prepared first")
 """The result of a commit that could not record the decision, and has left the branch intact."""
 EXTENSION_DELAY = 0.5
 """Seconds after the deadline by which an abort has normally ended a read-only branch."""
+
+# Only a volatile function can write. A body in standard SQL is stored as a parse tree.
+_READ_SOURCES = """\
+SELECT lower(proname), CASE WHEN prosrc <> '' THEN prosrc
+    ELSE substring(pg_catalog.pg_get_functiondef(oid) FROM ' LANGUAGE .*') END
+FROM pg_catalog.pg_proc WHERE lower(proname) IN ({}) AND provolatile = 'v'
+    AND pronamespace <> 'pg_catalog'::regnamespace
+    AND pg_catalog.pg_current_xact_id_if_assigned() IS NOT NULL"""
 
 VoteCallback = Callable[[Vote | Exception], None]
 _T = TypeVar("_T")
@@ -519,7 +526,7 @@ class PostgresBranch:
                 return set()  # the vote reports the failure, as it does that of the query
 
             async def read(literals: str) -> Sequence[Sequence[str | None]]:
-                return (await session.execute(READ_SOURCES.format(literals).encode())).rows
+                return (await session.execute(_READ_SOURCES.format(literals).encode())).rows
 
             return await find_writers(names, "postgresql", read)
 
