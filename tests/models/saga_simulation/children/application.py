@@ -276,7 +276,7 @@ class Steps:
                         async with asyncio.timeout(action.seconds) as inner:
                             await self.run(saga, action.body, inner)
                 case "gather":
-                    await asyncio.gather(*(self.run(saga, (each,)) for each in action.body))
+                    await self._gather(saga, action.body)
                 case "await" | "commit" if self._process.world.mode != "steps":
                     errors = [SagaCompensated, StepFailed, self._process.refusal]
                     with suppress(*errors * action.is_optional):
@@ -284,6 +284,13 @@ class Steps:
                 case _:
                     with suppress(*[SagaCompensated, StepFailed] * action.is_optional):
                         await self.delegate(saga, action.name, action.kind, is_late)
+
+    async def _gather(self, saga: str, actions: tuple[Action, ...]) -> None:
+        try:
+            await asyncio.gather(*(self.run(saga, (each,)) for each in actions))
+        except KeyError:
+            self._process.world.with_bug_in_task.add(saga)
+            raise
 
     def _has_cleanup(self, saga: str, action: Action) -> bool:
         """Choose the last top-level sleep of some sagas."""

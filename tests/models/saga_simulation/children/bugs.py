@@ -81,7 +81,7 @@ REMOTE_BUGS = {
         "remote-pivot-is-undone",
         "a parent cannot be cancelled after it has called a remote pivot",
         ((Sagas, "remote", _declare_without_pivot),),
-        first_seed=9,
+        first_seed=3,
     ): "pivot",
     Bug(
         "remote-compensation-runs-twice",
@@ -96,7 +96,7 @@ REMOTE_BUGS = {
         "remote-failure-is-final",
         "a repeated compensation replaces a remote saga that has failed",
         ((starter, "choose_remote_id", _keep_first_id),),
-        first_seed=26,
+        first_seed=302,
     ): "termination",
     Bug(
         "parent-is-not-woken",
@@ -112,12 +112,13 @@ CALL_BUGS = {
         "late-completion-is-kept",
         "a called child that completes although its call was cancelled is undone",
         ((child_calls.ChildCall, "_find_result", _find_no_result),),
+        first_seed=175,
     ): "effects",
     Bug(
         "kept-child-is-hidden",
         "a completed child without a compensation parks its parent's compensation",
         ((children, "find_effect", lambda *args, **options: ""),),
-        first_seed=63,
+        first_seed=84,
     ): "effects",
 }
 """The bugs that need a world in which saga functions call their children."""
@@ -129,21 +130,31 @@ BUGS = {
         "step-bug-compensates",
         "by default an undeclared exception of a step parks the saga",
         ((StepOptions, "to_policy", _compensate_when_exhausted),),
+        first_seed=24,
     ): "health",
     Bug(
         "function-bug-compensates",
         "by default an undeclared exception of a saga function parks the saga",
         ((runner, "is_undeclared", lambda error, codecs: False),),
+        first_seed=9,
     ): "health",
     Bug(
         "network-error-parks",
         "a step is retried after a network error",
         ((failure_rules, "is_network_error_of_step", lambda error: False),),
+        first_seed=10,
     ): "parking",
     Bug(
         "skipped-cleanup-is-hidden",
         "a saga that has skipped a step in `finally` is not compensated",
         ((SagaJournalState, "list_skipped", _list_without_cleanup),),
+        first_seed=12,
+    ): "effects",
+    Bug(
+        "interrupted-cleanup-is-hidden",
+        "a saga whose step in `finally` was interrupted is not compensated",
+        ((runner.FunctionRunner, "find_newest_calls", lambda self: (0, set())),),
+        first_seed=12,
     ): "effects",
     Bug(
         "cancellation-is-lost",
@@ -155,7 +166,7 @@ BUGS = {
         "blocked-child-fails-step",
         "a step keeps waiting for a child that is parked or needs newer code",
         ((handle, "current_step", lambda: None),),
-        first_seed=10,
+        first_seed=21,
     ): "health",
     Bug(
         "shutdown-fails-step",
@@ -173,7 +184,7 @@ BUGS = {
         "purged-failure-is-hidden",
         "a purged child that failed to compensate counts in its parent",
         ((children, "_STATES_WITHOUT_SKIPS", tuple(SagaState)),),
-        first_seed=30,
+        first_seed=66,
     ): "disclosure",
     Bug(
         "detached-child-is-cancelled",
@@ -184,6 +195,7 @@ BUGS = {
         "parent-compensates-first",
         "a compensation waits for the children",
         ((protocol, "waits_for_children", lambda *args: False),),
+        first_seed=3,
     ): "order",
 }
 

@@ -43,11 +43,13 @@ class OnCall:
     async def _resolve(self, saga: str) -> None:
         state, world = self.world.checker.states[saga], self.world
         parked = [step for step in state.steps_to_undo() if step.is_parked and step.compensation]
+        is_unrepaired = saga in world.checker.buggy - world.repaired
+        has_diverged = saga in world.with_bug_in_task and "has changed" in state.parked
         if parked and world.checker.is_kept(get_action_name(parked[0])):
             await self._apply("skip", saga)
         elif parked and world.is_broken(get_action_name(parked[0])):
             await self._apply(world.draw.choice(["skip", "skip", "succeed"]), saga)
-        elif saga in world.checker.buggy - world.repaired and world.draw.random() < 0.3:
+        elif (is_unrepaired and world.draw.random() < 0.3) or has_diverged:
             await self._apply("cancel", saga)
         elif parked or state.parked or state.parked_steps:
             world.repaired.add(saga)

@@ -13,9 +13,10 @@ import pytest
 
 from tests.models.saga_simulation.children.__main__ import COMMAND, choose_mode
 from tests.models.saga_simulation.children.bugs import BUGS, BY_NAME, CALL_BUGS, REMOTE_BUGS
-from tests.models.saga_simulation.children.world import World
+from tests.models.saga_simulation.children.checker import Checker
+from tests.models.saga_simulation.children.world import MODES, World
 from tests.models.saga_simulation.planting import planted
-from tests.support.marks import long, long_except
+from tests.support.marks import long, long_batches, long_except
 from tests.support.tools import ROOT
 
 MAX_SEEDS = 1_000
@@ -60,35 +61,39 @@ REMOTE_SCENARIOS = {
 }
 
 
-@pytest.mark.parametrize("min_seeds", [20, long(250)])
-def test_child_invariants_hold_and_every_scenario_is_reached(min_seeds: int) -> None:
-    check_worlds("steps", SCENARIOS, min_seeds)
-
-
-@pytest.mark.parametrize("min_seeds", [5, long(250)])
-def test_call_invariants_hold_and_every_scenario_is_reached(min_seeds: int) -> None:
-    check_worlds("calls", CALL_SCENARIOS, min_seeds)
-
-
 @pytest.mark.parametrize(
-    ("scenarios", "min_seeds"), [(CALL_SCENARIOS, 5), long(REMOTE_SCENARIOS, 250)]
+    ("mode", "scenarios", "first_seed", "min_seeds"),
+    [
+        # From these seeds, few worlds reach all scenarios.
+        ("steps", SCENARIOS, 115, 20),
+        ("calls", CALL_SCENARIOS, 72, 5),
+        ("remote", CALL_SCENARIOS, 29, 5),
+        long("remote", REMOTE_SCENARIOS, 15, 5),
+    ],
 )
-def test_remote_invariants_hold_and_every_scenario_is_reached(
-    scenarios: set[str], min_seeds: int
+def test_invariants_hold_and_every_scenario_is_reached(
+    mode: str, scenarios: set[str], first_seed: int, min_seeds: int
 ) -> None:
-    check_worlds("remote", scenarios, min_seeds)
-
-
-def check_worlds(mode: str, scenarios: set[str], min_seeds: int) -> None:
     missing = set(scenarios)
-    for seed in range(MAX_SEEDS):
-        checker = World(seed, mode=mode).run()
-        replay = f"{COMMAND} --mode {mode} --seed {seed}"
-        assert checker.violation is None, f"{checker.violation}; replay: {replay}"
-        missing -= checker.seen.keys()
-        if seed >= min_seeds and not missing:
+    for number in range(MAX_SEEDS):
+        missing -= check_world(mode, first_seed + number).seen.keys()
+        if number >= min_seeds and not missing:
             break
     assert not missing
+
+
+@pytest.mark.parametrize("seeds", long_batches(250), ids=str)
+@pytest.mark.parametrize("mode", MODES)
+def test_invariants_hold(mode: str, seeds: range) -> None:
+    for seed in seeds:
+        check_world(mode, seed)
+
+
+def check_world(mode: str, seed: int) -> Checker:
+    checker = World(seed, mode=mode).run()
+    replay = f"{COMMAND} --mode {mode} --seed {seed}"
+    assert checker.violation is None, f"{checker.violation}; replay: {replay}"
+    return checker
 
 
 @pytest.mark.parametrize(

@@ -93,6 +93,8 @@ class World:
         """True if `exhausted` and `undeclared_errors` are "compensate" instead of the default."""
         self.repaired: set[str] = set()
         """The sagas whose bugs an operator has repaired."""
+        self.with_bug_in_task: set[str] = set()
+        """The sagas whose other tasks went on after a bug, so that its repair may not replay."""
         self.sagas_objects = draw.randint(1, 2) if mode == "steps" else 1
         self.drain_timeout = draw.choice([0.05, 1.0])
         self.retention = 0.5 if "purge" in self.faults else 86_400.0
@@ -307,8 +309,12 @@ class World:
 
     async def _deploy_and_revert(self) -> None:
         if self._release is Release.FIRST:
-            states = self.checker.states
-            self.older_than_release = {s for s in states if states[s].state is SagaState.RUNNING}
+            # A saga without a step would record the new one, and could not survive the revert.
+            self.older_than_release = {
+                saga
+                for saga, state in self.checker.states.items()
+                if state.state is SagaState.RUNNING and state.steps
+            }
             await self._roll_out(Release.INCOMPATIBLE)
             await asyncio.sleep(3 * self.draw.random())
             await self._roll_out(Release.FIRST)
