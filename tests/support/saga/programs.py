@@ -95,7 +95,7 @@ async def booked(name: str, before: int) -> str:
 async def undo(result: str | Unknown, name: str, before: int) -> None: ...
 
 
-@sagas.saga
+@sagas.saga(errors=(Refusal,))
 async def perform(program: Program) -> list[str]:
     """Run the program, and return all responses in order."""
     trail: list[str] = []
@@ -137,7 +137,10 @@ async def perform(program: Program) -> list[str]:
                     trail.append(type(error).__name__)
                     await go(otherwise)
 
-    await go(program)
+    try:
+        await go(program)
+    except asyncio.CancelledError:  # `First` awaits the tasks that it has cancelled
+        raise Refusal from None
     return trail
 
 
