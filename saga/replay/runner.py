@@ -421,8 +421,8 @@ class FunctionRunner(DeterministicLoop):
 
     async def wait_forever(self) -> NoReturn:
         """Suspend the current task until it is cancelled or closed."""
-        while True:
-            await self.create_future()
+        never: asyncio.Future[NoReturn] = self.create_future()
+        await never
 
     def _may_refuse(self) -> bool:
         self._refusals += 1
