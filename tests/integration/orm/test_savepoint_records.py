@@ -17,6 +17,7 @@ from sqlalchemy.util import greenlet_spawn
 
 from syncpoint import Coordinator, TransactionAborted
 from syncpoint.kafka import Kafka
+from syncpoint.participants.postgres.connection.asyncpg_driver import AsyncpgDriver
 from tests.integration.differential.engine_run import entered, execute, wait
 from tests.integration.orm.notes_app import App, Note, count, on
 from tests.support.closed_port import CLOSED_ADDRESS
@@ -186,6 +187,31 @@ async def test_record_in_a_savepoint_of_another_database_aborts(app):
             app.send(1)
         assert execute(connection, "SELECT note FROM entry") == []
 
+    with pytest.raises(TransactionAborted, match=r"savepoint on other .* a write to notes"):
+        await app.run(work)
+    assert app.records == []
+
+
+@pytest.mark.parametrize("driver", ["asyncpg"])
+async def test_cancelled_send_in_a_savepoint_of_another_database_aborts(app, monkeypatch):
+    run = AsyncpgDriver.run
+    has_inserted = asyncio.Event()
+
+    async def hold_reply(driver, *arguments):
+        await run(driver, *arguments)
+        has_inserted.set()
+        await asyncio.Future()
+
+    def work():
+        session = wait(app.other.session())
+        with undone(session.begin_nested()):
+            wait(session.connection())
+            sending = asyncio.create_task(app.events.send("notes", b"1"))
+            wait(has_inserted.wait())
+            sending.cancel()
+            wait(asyncio.wait([sending]))
+
+    monkeypatch.setattr(AsyncpgDriver, "run", hold_reply)
     with pytest.raises(TransactionAborted, match=r"savepoint on other .* a write to notes"):
         await app.run(work)
     assert app.records == []
