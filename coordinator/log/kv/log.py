@@ -107,7 +107,6 @@ class KeyValueLog(ABC):
     _is_reconciled: bool
     _ended_runs: PurgeBacklog
     _tombstone_purger: tombstones.TombstonePurger
-    _has_disabled_id_limit: bool
 
     def __init__(self, location: object, prefix: str) -> None:
         self.location = location
@@ -221,7 +220,6 @@ class KeyValueLog(ABC):
         self._is_reconciled = False
         self._ended_runs = PurgeBacklog(store)
         self._tombstone_purger = tombstones.TombstonePurger(store)
-        self._has_disabled_id_limit = False
         self._identity = store.identity
         self._last_decided = None
         self._newest_ms = 0
@@ -518,10 +516,9 @@ class KeyValueLog(ABC):
             self._require_open(), self._ended_runs, limit, since_ms, ended_before_ms, keep
         )
         count = await self._run_write(operation)
-        if count and keep is not None and not self._has_disabled_id_limit:
+        if count and keep is not None:
             with suppress(LogFull):  # the purge may free space for the next call
                 await self._run_write(disable_id_limit(self._require_open()))
-                self._has_disabled_id_limit = True
         return count
 
     async def forgotten_saga(self, saga: str) -> SagaRun | None:
