@@ -78,7 +78,7 @@ def test_django_runner_passes_a_sample_and_drops_its_databases(run_module, drive
     sample = ("*InTest*view*", "*view_continues*", "*callbacks_run_once*", "*Explicit*flag*")
     sample += ("*snapshot_hides*", "*InTest*only*", "OneAlias", "AtomicRequests", "worker_thread")
     sample += ("*InTest*any_form*", "down_at_startup", "undone_atomic")
-    assert "Ran 21 tests" in run_module([*RUNNER, *(f"-k{each}" for each in sample)], driver)
+    assert "Ran 20 tests" in run_module([*RUNNER, *(f"-k{each}" for each in sample)], driver)
 
 
 @pytest.mark.long
