@@ -52,7 +52,7 @@ async def test_postgres_log_avoids_full_scans(postgres_server: EmbeddedServer) -
     await check(url, [postgres_server], schema, "log (key, created, modified, value)")
 
 
-async def test_saga_ids_are_counted_once_per_purge(
+async def test_purge_does_not_count_saga_ids(
     postgres_server: EmbeddedServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     counted, read = [], LogStore.read
@@ -68,7 +68,7 @@ async def test_saga_ids_are_counted_once_per_purge(
     assert await log.forget_sagas(10, ended_before_ms=7, keep=make_tombstone) == 7
     monkeypatch.setattr(LogStore, "read", counting_read)
     assert [await log.forget_ids(3, ended_before_ms=7) for _ in range(3)] == [3, 3, 1]
-    assert len(counted) == 1
+    assert counted == []
     await harness.close()
 
 
