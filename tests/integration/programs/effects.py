@@ -123,6 +123,7 @@ class Handle:
     Attributes:
         owner: For the connection to which a session is bound, that session.
         in_block: True while its `begin()` block is open.
+        has_savepoint: True for `join_transaction_mode="create_savepoint"`.
         is_broken: True after a failed flush, so that SQLAlchemy may reject its further use.
         was_refused: True once Syncpoint has rejected its use, so that it may not have joined.
         has_left_transaction: True once a global transaction that it had joined has ended.
@@ -133,6 +134,7 @@ class Handle:
     dbs: str
     owner: Handle | None = None
     in_block: bool = False
+    has_savepoint: bool = False
     is_broken: bool = False
     was_refused: bool = False
     has_left_transaction: bool = False

@@ -214,6 +214,8 @@ class Frame:
                     effect.state = State.PENDING
             elif any(effect.tag in IMMEDIATE_FAILURES for effect in flushed):
                 self.fail_flush(handle)
+            elif flushed and handle.has_savepoint and isinstance(error, ConfigurationError):
+                self.fail_flush(handle)  # in this mode, a failed flush undoes only its session
             elif not (may_fail and errors.is_planned(error)):
                 self.interrupt(handle, flushed, Undecided.FAILED_SESSION)
             raise
@@ -470,6 +472,7 @@ class Frame:
     @contextmanager
     def on_open(self, node, execution):
         handle = Handle(node.variable, node.dbs, in_block=node.begins)
+        handle.has_savepoint = node.has_savepoint
         if len(node.dbs) > 1:
             handle.history.add(Circumstance.TWO_DATABASES)
         bound = (Handle(node.connection_variable, node.dbs, handle),) if node.is_bound else ()
