@@ -37,8 +37,6 @@ BACKGROUND_SECONDS = 600.0
 It may be the step's own work, as in `asyncio.gather`, or the endless job of a client library.
 """
 
-_jobs: dict[RunId, dict[Future[Any], StepId]] = {}
-_lock = threading.Lock()
 _attempt: ContextVar[AttemptThreads | None] = ContextVar("syncpoint_threads", default=None)
 
 
@@ -57,8 +55,9 @@ class AttemptThreads:
 
     def add(self, job: Future[Any]) -> None:
         """Make later calls of the step and of its compensation wait for a job."""
-        with _lock:
-            _jobs.setdefault(self._run, {})[job] = self._step
+        table, lock = _get_table(os.getpid())
+        with lock:
+            table.setdefault(self._run, {})[job] = self._step
         job.add_done_callback(partial(_forget, self._run))
 
     def add_executor_job(self, job: Future[Any], result: asyncio.Future[Any]) -> None:
@@ -97,33 +96,33 @@ class AttemptThreads:
 
 def has_jobs(run: RunId) -> bool:
     """Return whether a thread of this process works for a saga."""
-    return run in _jobs
+    table, _ = _get_table(os.getpid())
+    return run in table
 
 
 def find_job(run: RunId, step: StepId) -> Future[Any] | None:
     """Return an unfinished job of a step or of its compensation."""
-    if run not in _jobs:
+    table, lock = _get_table(os.getpid())
+    if run not in table:
         return None
-    with _lock:
-        jobs = _jobs.get(run, {})
+    with lock:
+        jobs = table.get(run, {})
         return next((job for job, owner in jobs.items() if owner == step and not job.done()), None)
 
 
 def _forget(run: RunId, job: Future[Any]) -> None:
-    with _lock:
-        jobs = _jobs.get(run, {})
+    table, lock = _get_table(os.getpid())
+    with lock:
+        jobs = table.get(run, {})
         jobs.pop(job, None)
         if not jobs:
-            _jobs.pop(run, None)
+            table.pop(run, None)
 
 
-def _reset_after_fork() -> None:
-    global _lock
-    _lock = threading.Lock()
-    _jobs.clear()
-
-
-os.register_at_fork(after_in_child=_reset_after_fork)
+@cache
+def _get_table(pid: int) -> tuple[dict[RunId, dict[Future[Any], StepId]], threading.Lock]:
+    """Return a process's jobs and their lock. A forked child has none of its parent's threads."""
+    return {}, threading.Lock()
 
 
 def _run_job(job: Future[None], function: Callable[..., _T], *args: object) -> _T | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import secrets
 import socket
 import threading
@@ -134,7 +135,7 @@ async def test_compensation_waits_for_thread(hotel, runner, options):
         if not options:
             await handle.cancel("not needed")
         await hotel.expect_compensation(handle)
-        await until(lambda: not attempt_threads._jobs)
+        await until(lambda: not attempt_threads._get_table(os.getpid())[0])
     assert hotel.calls == ["begin", "end", "undo"]
 
 
