@@ -76,7 +76,12 @@ PARTS = {
 }
 """The arguments of each run of pytest. An empty `-m` includes the tests that are marked `long`."""
 SESSION_EXAMPLES = f"{HOWTO}/test_transactions_page.py::test_reference_session_examples"
+SAGA_EXAMPLES = "tests/integration/processes/test_saga_examples.py"
+DECLARE = "declare it in the saga's `errors`"
 BREAKS = {
+    f"{HOWTO}/test_saga_pages.py::test_barrier_example_takes_stock_and_puts_it_back": DECLARE,
+    f"{SAGA_EXAMPLES}::test_examples_pass_tenant_to_child_and_recall_its_shipment": DECLARE,
+    f"{SAGA_EXAMPLES}::test_example_compensates_unknown_outcome_by_key": 'exhausted="compensate"',
     f"{SESSION_EXAMPLES}[True-uncommitted0]": "auto_enlist=True has been removed",
     f"{SESSION_EXAMPLES}[strict-uncommitted1]": "call the session's commit() in the function",
 }
