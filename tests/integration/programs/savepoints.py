@@ -119,6 +119,8 @@ class Savepoint:
             effect.is_undone = True
             effect.drop()
         else:
+            if is_pending:  # the session discards it, whichever savepoints the server has
+                effect.drop()
             self.opener.model.grounds.add(Ground.SAVEPOINT)
 
     def _covers(self, effect):
