@@ -19,5 +19,7 @@ def test_log_of_0_7_0_is_finished(tested_version, data):
 
 @pytest.mark.long
 def test_finish_detects_changed_key(present, data):
-    with pytest.raises(AssertionError, match=r"wrong payments: .*declined: later"):
+    """The step makes two new calls with one key, so it parks unless the first has ended."""
+    detected = r"wrong payments: .*declined: later|the same idempotency_key"
+    with pytest.raises(AssertionError, match=detected):
         Refunds(data, KEY_PREFIX="planted").finish(present)
