@@ -205,7 +205,7 @@ class Outbox:
     """The outbox of Kafka participant `name`. `database` is a participant or its name."""
 
     def __init__(
-        self, name: str, database: object, options: ProducerOptions, ordered: bool = False
+        self, name: str, database: object, options: ProducerOptions, ordered: bool
     ) -> None:
         if not isinstance(database, str | OutboxDatabase):
             raise ConfigurationError(
@@ -357,8 +357,8 @@ class Outbox:
             )
         if state == _UNDEFINED_COLUMN and self.ordered:
             return ConfigurationError(
-                f"{self.name}: the table {TABLE} in {database} is not set up for ordered=True "
-                f"({one_line(error)}). Fix: {self._update_fix}"
+                f"{self.name}: the table {TABLE} in {database} is not set up to keep records in "
+                f"order ({one_line(error)}). Fix: {self._update_fix}"
             )
         if state == _UNDEFINED_COLUMN:
             return ConfigurationError(
@@ -374,7 +374,10 @@ class Outbox:
 
     @property
     def _update_fix(self) -> str:
-        return f"update the table with `syncpoint outbox create {self.name}`{WITHOUT_CREATE_FIX}"
+        return (
+            f"migrate the table with `syncpoint outbox create {self.name}`{WITHOUT_CREATE_FIX}. If "
+            "the records need no order, set the participant's option ordered to false instead"
+        )
 
     # Commands and monitoring. They use a connection of their own, so they work whether or not the
     # database's participant is open, and while anything else is down.
@@ -496,7 +499,7 @@ class Outbox:
         findings = []
         if row["lacks_trigger"]:
             message = (
-                f"ordered=True needs the trigger {TRIGGER} on {table}, but it is missing or "
+                f"the trigger {TRIGGER} on {table}, which keeps records in order, is missing or "
                 "disabled, or its function does not belong to the table's owner"
             )
             findings.append(Finding("outbox trigger", Level.MUST_CHANGE, message, self._update_fix))

@@ -80,10 +80,6 @@ class CallerConnection(ABC):
         """Return the database that the object names, if it is known without a query."""
         return None
 
-    def find_unflushed_update(self) -> tuple[str | None, int]:
-        """Return a model with an unflushed update, and the number of searches to skip."""
-        return None, 0
-
     def _autocommit_error(self, problem: str, fix: str) -> TransactionError:
         return TransactionError(
             f"{self._outbox.name}: connection {problem}, so the record would commit without the "

@@ -24,7 +24,6 @@ from ....local.connections import run_blocking
 from ....orm import is_from_package
 from ....orm.interface import run_coroutine, unwrap_proxy
 from ....orm.watched_databases import LIBRARY_PACKAGES
-from ...unflushed import UnflushedUpdateWarning
 from ..insert import build_insert, split_records
 from ..outbox import Outbox, OutboxSend, SendFuture, complete_future
 from .connections import (
@@ -52,9 +51,8 @@ MAX_CACHED_CLASSES = 100
 class ConnectionSender:
     """Performs the calls of one participant that have the argument `connection`."""
 
-    def __init__(self, outbox: Outbox, unflushed: UnflushedUpdateWarning) -> None:
+    def __init__(self, outbox: Outbox) -> None:
         self._outbox = outbox
-        self._unflushed = unflushed
         self._classes: dict[type, type[CallerConnection]] = {}
         self._has_warned_of_database = False
 
@@ -183,7 +181,6 @@ class ConnectionSender:
                 call_site = find_call_site(LIBRARY_PACKAGES)
                 context.refuse_unenlisted_write(bypassed, database, call_site)
             self._compare_names(caller.get_database_name(), database._outbox_drivers.dbname)
-        self._unflushed.check_session(send.topic, send.records, caller.find_unflushed_update)
         send.claim_batch()
         try:
             for insert in inserts:

@@ -16,7 +16,6 @@ from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
 from ....local.adapters import is_instance
 from ....orm.sqlalchemy.auto_enlist import join_connection
-from ....orm.sqlalchemy.scope import search_unflushed_update
 from ....orm.sqlalchemy.sqlalchemy_compat import list_model_binds
 from ..table import TABLE
 from .connections import CallerConnection, Insert, bind_binary, bind_hexadecimal, find_branch_owner
@@ -100,9 +99,6 @@ class SQLAlchemyCaller(CallerConnection):
 
     def get_database_name(self) -> str | None:
         return self._connection.engine.url.database
-
-    def find_unflushed_update(self) -> tuple[str | None, int]:
-        return search_unflushed_update([self._target] if isinstance(self._target, Session) else [])
 
     def _connect(self) -> Connection:
         """Return the connection. A session then sends the savepoints that it has deferred."""

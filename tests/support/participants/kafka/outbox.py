@@ -65,7 +65,7 @@ class Shop:
                 await self.events.send(topic, b"%d" % value, key=key.encode())
 
 
-def create_outbox_table(database: str, *, ordered: bool = False) -> str:
+def create_outbox_table(database: str, *, ordered: bool = True) -> str:
     """Create an empty outbox table, and return `database`."""
     with psycopg.connect(database, autocommit=True) as connection:
         connection.execute(f"DROP TABLE IF EXISTS {TABLE}")
