@@ -60,7 +60,7 @@ def main() -> None:
     parser.add_argument("--stacks", nargs="+", choices=STACKS, default=list(STACKS))
     parser.add_argument("--rounds", type=int, default=40)
     options = parser.parse_args()
-    print("| stack | by hand, ms | `connection=` | with `ordered=True` |\n|---|---|---|---|")
+    print("| stack | by hand, ms | `ordered=False` | by default |\n|---|---|---|---|")
     missed = []
     with EmbeddedServer({"autovacuum": "off"}) as server:
         for stack in options.stacks:

@@ -22,7 +22,7 @@ import psycopg
 
 from syncpoint import Coordinator
 from syncpoint.kafka import Kafka
-from syncpoint.participants.kafka.outbox import CREATE
+from syncpoint.participants.kafka.outbox.table import ORDERED_DEFINITION
 from syncpoint.postgres import PostgreSQL
 
 TEXTS = {
@@ -162,7 +162,7 @@ class Shop:
             self._events = Kafka("events", servers, mode="outbox", outbox=shop)
             participants.append(self._events)
             with psycopg.connect(url) as connection:
-                connection.execute(CREATE)
+                connection.execute(ORDERED_DEFINITION.create_sql)
         log = url if self._is_postgres else ledger_url
         self.coordinator = Coordinator(log, cluster="shop", participants=participants)
         self.is_async = inspect.iscoroutinefunction(self._execute)

@@ -24,7 +24,7 @@ def create_coordinator(
     name: str, url: str, servers: str, **options: Any
 ) -> tuple[Coordinator, PostgreSQL, Kafka]:
     database = PostgreSQL(name, url)
-    events = Kafka("events", servers, outbox=database, ordered=True, **options)
+    events = Kafka("events", servers, outbox=database, **options)
     coordinator = Coordinator(url, cluster=name, participants=[database, events])
     with psycopg.connect(url) as connection:
         for statement in schema_statements(coordinator):

@@ -319,7 +319,7 @@ class DemoEnvironment(msgspec.Struct):
         ]
         if self.topic is not None:
             servers = self.topic.servers
-            mode = 'mode = "outbox"\noutbox = "accounts"\n' if with_outbox else ""
+            mode = 'outbox = "accounts"\n' if with_outbox else 'mode = "prepared"\n'
             tables.append(
                 f'[participants.events]\nkind = "kafka"\nbootstrap_servers = "{servers}"\n{mode}'
             )

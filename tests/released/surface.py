@@ -171,7 +171,7 @@ def find_returned_classes() -> dict[str, type]:
     coordinator = Coordinator("memory:", cluster="surface")
     sagas = Sagas(coordinator)
     # Nothing is opened, so these addresses are never contacted.
-    kafka = Kafka("kafka", "127.0.0.1:1")
+    kafka = Kafka("kafka", "127.0.0.1:1", mode="prepared")
     postgres = PostgreSQL("postgres", "postgresql://127.0.0.1:1/none")
     services = Services("services", ["http://127.0.0.1:1"], secret="0123456789abcdef")
     mysql = MySQL("mysql", "mysql://app@127.0.0.1:1/none")

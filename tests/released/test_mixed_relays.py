@@ -40,8 +40,8 @@ async def test_relays_of_two_releases_publish_once_and_in_order(
     request, v0_9_0, postgres_server, broker, topic, tmp_path, server
 ):
     log = new_log(postgres_server)
-    database = create_outbox_table(request.getfixturevalue(server), ordered=True)
-    shop = Shop(database, broker.bootstrap_servers, log=log, ordered=True)
+    database = create_outbox_table(request.getfixturevalue(server))
+    shop = Shop(database, broker.bootstrap_servers, log=log)
     program = "-c", RELAY, log, database, shop.servers
     sent = []
 

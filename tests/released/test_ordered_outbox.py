@@ -40,7 +40,7 @@ async def test_row_of_0_7_0_is_published_first_after_migration(
 ):
     log = new_log(postgres_server)
     database = request.getfixturevalue(server)
-    shop = Shop(database, broker.bootstrap_servers, log=log, other=second_database, ordered=True)
+    shop = Shop(database, broker.bootstrap_servers, log=log, other=second_database)
 
     async def run_release(*arguments):
         program = "-c", SERVICE, log, shop.database, shop.servers, topic, *arguments

@@ -26,6 +26,7 @@ OPEN = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 OPENAPI_PROSE = ("description", "summary", "title", "version")
 BREAKS = (
     "had exhausted='compensate'",
+    "had ordered=False",
     "had own_tasks=False",
     "had undeclared_errors='compensate'",
     "had unenlisted_work='warn'",
@@ -42,6 +43,7 @@ BREAKS = (
     " saga-not-rolled-back is gone",
     " step-rejected is gone",
     " task-still-running is gone",
+    " unflushed-update is gone",
     " write-rolled-back is gone",
 )
 """The ends of the differences that are intended, and that the upgrade guide explains."""

@@ -18,7 +18,7 @@ from syncpoint.postgres import PostgreSQL
 
 stock = PostgreSQL("stock", os.environ["DATABASE_URL"])
 servers = os.environ.get("KAFKA_SERVERS")
-events = Kafka("events", servers, mode="outbox", outbox=stock, ordered=True) if servers else None
+events = Kafka("events", servers, outbox=stock) if servers else None
 coordinator = Coordinator(
     os.environ["SYNCPOINT_LOG"],
     cluster="shop",

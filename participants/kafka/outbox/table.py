@@ -1,4 +1,4 @@
-"""The definition of the outbox table, and of the trigger that `ordered=True` adds to it.
+"""The definition of the outbox table, and of the trigger that keeps its records in order.
 
 A relay publishes rows by id. An id is assigned on insert, which may be before the transaction has
 locked the rows that its record describes. The trigger is deferred, so it runs in COMMIT or PREPARE,

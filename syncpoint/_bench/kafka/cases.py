@@ -21,7 +21,7 @@ from syncpoint.coordinator import Coordinator
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.participants.kafka import Kafka, Relay
 from syncpoint.participants.kafka.config import KafkaMode
-from syncpoint.participants.kafka.outbox.outbox import CREATE, TABLE
+from syncpoint.participants.kafka.outbox.table import ORDERED_DEFINITION, TABLE
 from syncpoint.participants.postgres import PostgreSQL
 
 DATABASE_CONCURRENCY = 8
@@ -139,7 +139,7 @@ class OutboxCase(AtomicKafkaCase):
     async def open(self, urls: Sequence[str], clients: int) -> None:
         with psycopg.connect(urls[0], autocommit=True) as connection:
             connection.execute(f"DROP TABLE IF EXISTS {TABLE}")
-            connection.execute(CREATE)
+            connection.execute(ORDERED_DEFINITION.create_sql)
         await super().open(urls, clients)
         relay = Relay(self._coordinator, self._events, progress=self._add_published)
         self._relay: asyncio.Task[None] = asyncio.create_task(relay.run())

@@ -183,6 +183,8 @@ class TortureEnvironment:
             lines.append(f"bootstrap_servers = '{self.brokers.bootstrap_servers}'")
             if self.options.outbox:
                 lines += ["mode = 'outbox'", f"outbox = '{self.postgresql.name}'"]
+            else:
+                lines.append("mode = 'prepared'")
         config = self.folder / "syncpoint.toml"
         config.touch(0o600)
         config.write_text("\n".join(lines) + "\n")

@@ -261,7 +261,7 @@ class Topic:
     """The topic to which operations send a record, keyed by the debited account."""
 
     def __init__(self, brokers: str, name: str, *, has_outbox: bool, direct: bool = False) -> None:
-        mode = {"mode": "outbox", "outbox": DATABASES[0]} if has_outbox else {}
+        mode = {"mode": "outbox", "outbox": DATABASES[0]} if has_outbox else {"mode": "prepared"}
         if direct:  # recorded releases lack the option
             mode["direct_rounds"] = True
         self.events = Kafka(EVENTS, brokers, request_timeout=REQUEST_TIMEOUT, **mode)

@@ -21,7 +21,7 @@ async def read_records(shop):
 async def test_round_behind_prepared_writer_commits_without_rows(postgres_server, monkeypatch):
     database = new_database(postgres_server)  # the shared one would keep the audit function
     monkeypatch.setattr(rounds, "SINGLE_PASS_WAIT_SECONDS", 0)
-    shop = Shop(create_outbox_table(database, ordered=True))
+    shop = Shop(create_outbox_table(database))
     query(database, OUTBOX_AUDIT)
     query(database, f"BEGIN; {INSERT}; PREPARE TRANSACTION 'slow'")
     query(database, INSERT)

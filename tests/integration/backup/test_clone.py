@@ -253,11 +253,11 @@ class KafkaDeployment(Deployment):
     def write_config(self):
         path = super().write_config()
         table = f'[participants.events]\nkind = "kafka"\nbootstrap_servers = "{self.servers}"\n'
-        path.write_text(path.read_text() + table)
+        path.write_text(path.read_text() + table + 'mode = "prepared"\n')
         return path
 
     def connect(self):
-        events = Kafka("events", self.servers, request_timeout=PATIENCE)
+        events = Kafka("events", self.servers, mode="prepared", request_timeout=PATIENCE)
         return Coordinator(self.log, cluster="crash", participants=[events]), events
 
     async def send(self, topic, note):
@@ -303,7 +303,7 @@ async def test_backup_with_an_unfinished_kafka_commit_restores_under_new_names(
             await may_commit.wait()
             return await super().commit(branch)
 
-    events = SlowKafka("events", source.servers, request_timeout=PATIENCE)
+    events = SlowKafka("events", source.servers, mode="prepared", request_timeout=PATIENCE)
     ledger = PostgreSQL("ledger", source.urls["ledger"])
     coordinator = Coordinator(source.log, cluster="crash", participants=[ledger, events])
 

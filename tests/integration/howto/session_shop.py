@@ -18,7 +18,7 @@ from syncpoint.postgres import PostgreSQL
 url = os.environ["DATABASE_URL"]
 engine = create_async_engine(make_url(url).set(drivername="postgresql+psycopg"))
 database = PostgreSQL("shop", engine, auto_enlist="strict")  # its sessions join transactions
-events = Kafka("events", os.environ["KAFKA_SERVERS"], mode="outbox", outbox=database, ordered=True)
+events = Kafka("events", os.environ["KAFKA_SERVERS"], outbox=database)
 coordinator = Coordinator(url, cluster="shop", participants=[database, events])
 
 

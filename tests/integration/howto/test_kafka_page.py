@@ -38,7 +38,7 @@ AVRO, ASYNC_AVRO = page.blocks(page.reference("consumers"), "python")
 CREATE_TABLES, WORKER = page.blocks(page.guide("consuming"), "sh")[0].splitlines()
 OUTBOX_COMMANDS, ACLS = page.blocks(TEXT, "sh")
 CHECK, RECOVERY = page.blocks((page.DOCS / "operations/kafka.md").read_text("utf-8"), "sh")
-OUTBOX = 'events = Kafka("events", servers, outbox=ledger, ordered=True)\n'
+OUTBOX = 'events = Kafka("events", servers, outbox=ledger)\n'
 ENTRIES = "SELECT account, amount FROM entry"
 BACKLOG = "SELECT 1 FROM syncpoint_outbox"
 

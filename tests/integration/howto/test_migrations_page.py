@@ -96,11 +96,11 @@ def project(postgres_server, tmp_path) -> RestrictedDatabase:
     return database
 
 
-@pytest.fixture(params=["unordered", long("ordered"), "upgraded"])
+@pytest.fixture(params=[long("unordered"), "ordered", "upgraded"])
 def outbox_kind(request, project) -> str:
     """Configure the outbox. An upgraded one is ordered, but has a row in a table that is not."""
-    if request.param != "unordered":
-        project.configure(extra="ordered = true")
+    if request.param == "unordered":
+        project.configure(extra="ordered = false")
     if request.param == "upgraded":
         insert = "INSERT INTO syncpoint_outbox (participant, topic) VALUES ('events', 'old')"
         query(project.admin_url, f"{CREATE}; {insert}")

@@ -122,7 +122,7 @@ async def wrong_form_raises_without_await(caller, url):
 
 
 async def other_mode_is_rejected(caller, url):
-    direct = Kafka("events", UNREACHABLE_BROKER)
+    direct = Kafka("events", UNREACHABLE_BROKER, mode="prepared")
     with pytest.raises(ConfigurationError, match="needs mode outbox"):
         (direct if caller.is_async else direct.blocking).send("a", connection=caller.connection)
 
@@ -135,7 +135,7 @@ async def setup_errors_name_fix_but_not_record(caller, url):
     for sender, statement, message in (
         (caller, "SET LOCAL search_path = nowhere", missing),
         (caller, f"SET LOCAL ROLE {role}", "permission denied.* Fix: "),
-        (ordered, WRITE, "not set up for ordered=True"),
+        (ordered, WRITE, "not set up to keep records in order"),
     ):
         with pytest.raises(ConfigurationError, match=message) as raised:
             async with caller.transaction():

@@ -19,12 +19,12 @@ from syncpoint.testing import clean_log, rolled_back_blocking, sent_records, sen
 from tests.support.closed_port import CLOSED_ADDRESS
 
 database = participant(name="shop")
-events = Kafka("events", CLOSED_ADDRESS, outbox=database, ordered=True)
+events = Kafka("events", CLOSED_ADDRESS, outbox=database)
 coordinator = Coordinator(settings.LOG_URL, cluster="shop", participants=[database, events])
 
 # No test opens these, so they keep the address that the alias had before the test run.
 closed_database = participant(name="shop")
-closed_events = Kafka("events", CLOSED_ADDRESS, outbox=closed_database, ordered=True)
+closed_events = Kafka("events", CLOSED_ADDRESS, outbox=closed_database)
 closed = Coordinator(
     settings.LOG_URL, cluster="shop", participants=[closed_database, closed_events]
 )

@@ -240,7 +240,7 @@ async def test_offset_of_former_group_member_is_rejected(
 
 
 async def test_consumer_rejects_invalid_arguments(broker: Brokers, billing: Billing) -> None:
-    unregistered = Kafka("other", broker.bootstrap_servers)
+    unregistered = Kafka("other", broker.bootstrap_servers, mode="prepared")
     with pytest.raises(ConfigurationError, match="not a participant of this coordinator"):
         Consumer(billing.coordinator, unregistered, "orders", "billing")
     with pytest.raises(ConfigurationError, match="group must be the name"):

@@ -60,11 +60,11 @@ def no_periodic_rounds(monkeypatch):
 
 @pytest.fixture
 def start(stock_database, broker):
-    create_outbox_table(stock_database, ordered=True)
+    create_outbox_table(stock_database)
 
     @asynccontextmanager
     async def start(database=stock_database, log="memory:", **options):
-        shop = Shop(database, broker.bootstrap_servers, log=log, ordered=True, direct_rounds=True)
+        shop = Shop(database, broker.bootstrap_servers, log=log, direct_rounds=True)
         async with shop.coordinator, running_direct_relay(shop, **options) as relay:
             yield shop, relay
 
@@ -154,7 +154,7 @@ async def test_bad_row_blocks_only_its_topic(start, topic, broker, columns):
 
 
 async def test_row_waits_for_an_earlier_prepared_writer(start, database, topic, broker):
-    async with start(create_outbox_table(database, ordered=True)) as (shop, relay):
+    async with start(create_outbox_table(database)) as (shop, relay):
         insert_rows(database, topic, [1], ordered=True, end="PREPARE TRANSACTION 'slow'")
         await shop.send(topic, numbered(2, 2))
         await until(lambda: relay.held or relay.direct_rows)
@@ -168,7 +168,7 @@ async def test_row_waits_for_its_commit_in_a_second_database(
 ):
     log = f"sqlite:///{tmp_path}/log.db"
     servers = broker.bootstrap_servers
-    async with start(create_outbox_table(database, ordered=True), log) as (_, relay):
+    async with start(create_outbox_table(database), log) as (_, relay):
         async with slow_second_phase(database, second_database, servers, log, topic):
             await until(lambda: relay.held or relay.direct_rows)
             assert not await read_committed(servers, topic)
@@ -307,7 +307,7 @@ async def test_claim_does_not_take_rows_of_a_replaced_table(start, topic, broker
     async with start() as (shop, relay):
         await shop.send(topic, numbered(0, 0))
         await held.reached.wait()
-        create_outbox_table(shop.database, ordered=True)
+        create_outbox_table(shop.database)
         insert_rows(shop.database, topic, [1])
         with psycopg.connect(shop.database) as other_relay:
             other_relay.execute(LOCK, {"participant": "events"})
@@ -370,8 +370,8 @@ async def test_claim_reads_no_more_after_many_rows(
     monkeypatch.setattr(direct, "parse_claim", parse_claim)
     monkeypatch.setattr(outbox_floor, "MIN_STEP", 200)
     monkeypatch.setattr(rounds, "MIN_STEP", 200)
-    database = create_outbox_table(stock_database, ordered=True)
-    shop = Shop(database, broker.bootstrap_servers, ordered=True, direct_rounds=True)
+    database = create_outbox_table(stock_database)
+    shop = Shop(database, broker.bootstrap_servers, direct_rounds=True)
     relay = DirectRelay(shop.coordinator, shop.events, round_interval=0)
     relay._is_polling = True  # the test polls, since `run` would race with the inserts
     async with shop.coordinator:
@@ -413,7 +413,7 @@ async def test_direct_rounds_pause_while_a_snapshot_keeps_many_intents(start, to
     ("options", "message"),
     [
         ({"outbox": "ledger", "direct_rounds": "true"}, "expected true or false"),
-        ({"direct_rounds": True}, "needs mode='outbox'"),
+        ({"mode": "prepared", "direct_rounds": True}, "needs mode='outbox'"),
         ({"outbox": "ledger", "direct_round": True}, "direct_rounds"),
     ],
 )

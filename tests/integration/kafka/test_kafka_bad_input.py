@@ -37,6 +37,7 @@ async def store(broker: Brokers) -> AsyncIterator[SendingService]:
     [
         ({"mode": "fast"}, "unknown mode 'fast': expected one of prepared, last_resource, outbox"),
         ({"mode": "outbox"}, "outbox="),
+        ({"mode": None}, "needs outbox or mode. Fix: name a PostgreSQL participant with outbox="),
         ({"outbox": "ledger", "mode": "prepared"}, "outbox has no effect in mode prepared"),
         ({"max_batch_size": 0}, "max_batch_size must be a number of bytes"),
         ({"max_batch_size": 2_000_000}, "max_batch_size 2000000 is more than max_request_size"),
@@ -50,7 +51,7 @@ async def store(broker: Brokers) -> AsyncIterator[SendingService]:
 )
 def test_invalid_option_is_named(options: dict[str, Any], part: str) -> None:
     with pytest.raises(ConfigurationError) as raised:
-        Kafka("events", "broker:9092", **options)
+        Kafka("events", "broker:9092", **{"mode": "prepared", **options})
     assert part in str(raised.value) and "'events'" in str(raised.value)
 
 
@@ -159,7 +160,7 @@ async def test_planted_bug_vote_ignores_failed_records(
 
 
 async def test_send_outside_transaction_is_rejected(store: SendingService) -> None:
-    batch = Kafka("other", "broker:9092")
+    batch = Kafka("other", "broker:9092", mode="prepared")
     for call in (
         lambda: store.events.send(store.topic, b"x"),
         lambda: store.events.send_batch(batch, store.topic, partition=0),  # type: ignore[arg-type]
@@ -200,7 +201,7 @@ async def test_send_still_running_at_commit_votes_no(store: SendingService) -> N
 
 
 async def test_send_on_unopened_participant_is_rejected(broker: Brokers, topic: str) -> None:
-    unopened = Kafka("stranger", broker.bootstrap_servers)
+    unopened = Kafka("stranger", broker.bootstrap_servers, mode="prepared")
     coordinator = Coordinator("memory:", cluster="store", participants=[])
     async with coordinator, coordinator.transaction():
         with pytest.raises(ConfigurationError, match="'stranger' is not open"):
@@ -223,7 +224,7 @@ async def test_open_names_unreachable_brokers() -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         port = taken.getsockname()[1]
-        events = Kafka("events", f"127.0.0.1:{port}")
+        events = Kafka("events", f"127.0.0.1:{port}", mode="prepared")
         with pytest.raises(ConfigurationError, match=f"'events' at 127.0.0.1:{port}"):
             await events.open(binding())
     await events.close()

@@ -102,7 +102,7 @@ def config(broker: Brokers, tmp_path: Path) -> Path:
     path = tmp_path / "syncpoint.toml"
     path.write_text(
         f'cluster = "shop"\nlog = "sqlite:///{tmp_path}/syncpoint.db"\n[participants.events]\n'
-        f'kind = "kafka"\nbootstrap_servers = "{broker.bootstrap_servers}"\n'
+        f'kind = "kafka"\nmode = "prepared"\nbootstrap_servers = "{broker.bootstrap_servers}"\n'
     )
     return path
 
@@ -189,7 +189,7 @@ async def test_default_settings_suffice_for_one_last_resource(
     assert await read_committed(broker.bootstrap_servers, topic) == []
     assert len(await read_committed(servers, theirs)) == 1
     with pytest.raises(ConfigurationError) as raised:
-        await Kafka("events", servers).open(binding())
+        await Kafka("events", servers, mode="prepared").open(binding())
     for part in (
         f"transaction.max.timeout.ms={NO_TIMEOUT_MS}",
         "server.properties",
@@ -378,11 +378,13 @@ def test_check_command_output_and_exit_code(
 
 def test_role_sql_names_the_user_and_no_password() -> None:
     options = {"security_protocol": "SASL_PLAINTEXT", "sasl_plain_password": "hidden"}
-    commands = Kafka("events", "kafka1:9092", sasl_plain_username="shop", **options).role_sql()
+    commands = Kafka(
+        "events", "kafka1:9092", mode="prepared", sasl_plain_username="shop", **options
+    ).role_sql()
     assert "hidden" not in commands
     lines = [line for line in commands.splitlines() if line and not line.startswith("#")]
     for line in lines:
         assert line.startswith("kafka-acls.sh --bootstrap-server kafka1:9092 --add ")
         assert " --allow-principal User:shop " in line
     assert "--transactional-id sp: --resource-pattern-type prefixed" in lines[0]
-    assert "User:app" in Kafka("events", "kafka1:9092").role_sql()
+    assert "User:app" in Kafka("events", "kafka1:9092", mode="prepared").role_sql()

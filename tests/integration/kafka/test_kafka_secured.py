@@ -219,14 +219,19 @@ async def _until_allowed(call: Callable[[], Awaitable[_T]]) -> _T:
 async def test_suggested_acls_are_sufficient(secured: SecuredBroker, tmp_path: Path) -> None:
     """The ACLs from `syncpoint check --role-sql` allow transactions and recovery."""
     await asyncio.to_thread(secured.brokers.create_topic, "orders")
-    log, superuser = f"sqlite:///{tmp_path}/syncpoint.db", Kafka("events", secured.plain)
+    log, superuser = (
+        f"sqlite:///{tmp_path}/syncpoint.db",
+        Kafka("events", secured.plain, mode="prepared"),
+    )
     async with Coordinator(log, cluster="shop", participants=[superuser]) as coordinator:
         identity = coordinator.engine().identity.id
         assert "rights" not in await check(superuser, identity)
         async with coordinator.transaction():  # brokers make their own topics on first use
             await superuser.send_offsets({TopicPartition("orders", 0): 0}, GROUP)
 
-    kafka = Kafka("events", secured.sasl, **{**SASL, "sasl_plain_username": "shop"})
+    kafka = Kafka(
+        "events", secured.sasl, mode="prepared", **{**SASL, "sasl_plain_username": "shop"}
+    )
     findings = await check(kafka, identity)
     for resource in (
         f"transactional ids that begin with sp:{identity}:",

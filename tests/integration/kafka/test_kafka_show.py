@@ -39,7 +39,7 @@ def config(broker: Brokers, tmp_path: Path) -> Path:
     path = tmp_path / "syncpoint.toml"
     path.write_text(
         f'cluster = "shop"\nlog = "sqlite:///{tmp_path}/syncpoint.db"\n[participants.events]\n'
-        f'kind = "kafka"\nbootstrap_servers = "{broker.bootstrap_servers}"\n'
+        f'kind = "kafka"\nmode = "prepared"\nbootstrap_servers = "{broker.bootstrap_servers}"\n'
     )
     return path
 

@@ -71,7 +71,7 @@ def patient_search(monkeypatch):
 @pytest.fixture
 def config(database, tmp_path):
     """A configuration whose tables and log exist."""
-    query(create_outbox_table(database, ordered=True), CONSUMER_TABLES.create_sql)
+    query(create_outbox_table(database), CONSUMER_TABLES.create_sql)
     path = tmp_path / "syncpoint.toml"
     path.write_text(
         f'cluster = "shop"\nlog = "sqlite:///{tmp_path}/log.db"\n'

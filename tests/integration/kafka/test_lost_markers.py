@@ -37,7 +37,7 @@ class MarkerlessProducer:
 
     def __init__(self, servers: str, topic: str, other: str, folder: Path) -> None:
         self.servers, self.topic, self.other = servers, topic, other
-        self.events = Kafka("events", servers, request_timeout=PATIENCE)
+        self.events = Kafka("events", servers, mode="prepared", request_timeout=PATIENCE)
         self.coordinator = Coordinator(
             f"sqlite:///{folder}/log.db", cluster="shop", participants=[self.events]
         )
@@ -297,7 +297,8 @@ async def test_recover_command_names_missing_acl_and_then_repairs(tmp_path: Path
         config = tmp_path / "syncpoint.toml"
         config.write_text(
             f'cluster = "shop"\nlog = "sqlite:///{tmp_path}/log.db"\n[participants.events]\n'
-            f'kind = "kafka"\nbootstrap_servers = "{secured.sasl}"\nsasl_plain_username = "app"\n'
+            'kind = "kafka"\nmode = "prepared"\n'
+            f'bootstrap_servers = "{secured.sasl}"\nsasl_plain_username = "app"\n'
             f'security_protocol = "SASL_PLAINTEXT"\nsasl_plain_password = "{PASSWORD}"\n'
         )
 

@@ -39,7 +39,7 @@ def immediate_retries(monkeypatch):
 
 @pytest.fixture
 async def shop(broker, url):
-    shop = Shop(create_outbox_table(url, ordered=True), broker.bootstrap_servers)
+    shop = Shop(create_outbox_table(url), broker.bootstrap_servers)
     async with shop.coordinator:
         yield shop
 

@@ -1,4 +1,4 @@
-"""Install, check and repair the trigger of `ordered=True`. A race shows whether it works."""
+"""Install, check and repair the outbox's trigger. A race shows whether it works."""
 
 from __future__ import annotations
 
@@ -32,15 +32,12 @@ OLD_ROW = "INSERT INTO syncpoint_outbox (participant, topic, value) VALUES ('eve
 
 
 class OrderedDatabase(RestrictedDatabase):
-    """A database with orders, whose syncpoint.toml has `ordered = true`."""
+    """A database with orders, whose syncpoint.toml has the default options."""
 
     def __init__(self, server, directory):
         super().__init__(server, directory)
         query(self.admin_url, f"{ORDERS}; GRANT ALL ON orders TO {self.role}")
         query(self.admin_url, f"GRANT USAGE ON SCHEMA public TO {self.role}")
-
-    def configure(self, *, extra="ordered = true\n", **options):
-        super().configure(extra=extra, **options)
 
     def allow_create(self):
         query(self.admin_url, f"GRANT CREATE ON SCHEMA public TO {self.role}")
@@ -112,7 +109,7 @@ def test_writer_needs_only_insert(app, capsys):
 
 def test_old_table_errors_lead_to_the_fix(app, capsys):
     query(app.admin_url, f"{CREATE}; GRANT ALL ON syncpoint_outbox TO {app.role}")
-    with pytest.raises(ConfigurationError, match=r"ordered=True.*`syncpoint outbox create events`"):
+    with pytest.raises(ConfigurationError, match=r"in order.*`syncpoint outbox create events`"):
         app.race()
     assert query(app.url, "SELECT DISTINCT status FROM orders") == [("new",)]
     assert app.run(*OUTBOX_CREATE) != 0  # the role does not own the table
@@ -191,7 +188,7 @@ def test_tenants_keep_order(app, is_shared):
         assert [app.read_outbox(tenant) for tenant in tenants] == [UPDATE_ORDER, UPDATE_ORDER]
 
 
-def test_writer_without_option_is_not_renumbered(app):
+def test_unordered_writer_is_not_renumbered(app):
     assert app.apply() == 0
     app.race(ordered=False)
     assert app.read_outbox() == SEND_ORDER
@@ -200,7 +197,7 @@ def test_writer_without_option_is_not_renumbered(app):
 def test_ordered_and_unordered_participants_share_table(app, broker, topic):
     app.configure(brokers=broker.bootstrap_servers)
     ordered = app.config.read_text()
-    unordered = ordered.replace("ordered = true", "").replace(".events]", ".audit]")
+    unordered = ordered.replace(".events]", ".audit]\nordered = false")
     configurations = {"events": ordered, "audit": unordered}
 
     async def send(name):
@@ -244,7 +241,7 @@ def test_oldest_postgresql_keeps_order(broker, topic, tmp_path):
         assert_installs_and_publishes(app, app.url, broker, topic)
 
 
-@pytest.mark.parametrize("value", ["false", 1, None])
+@pytest.mark.parametrize("value", ["false", 1, 0])
 def test_option_must_be_boolean(value):
     with pytest.raises(ConfigurationError, match=f"ordered is {value!r}: expected true or false"):
         Kafka("events", CLOSED_ADDRESS, mode="outbox", outbox="ledger", ordered=value)

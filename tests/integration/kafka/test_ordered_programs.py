@@ -190,7 +190,7 @@ async def test_race_of_connection_with_global_transaction(url, ordered, shop, ki
 
 
 @pytest.mark.parametrize("ordered", [True, False], ids=["ordered", "unordered"])
-async def test_race_of_unflushed_own_sessions_keeps_order_or_warns(url, ordered, shop, caplog):
+async def test_race_of_unflushed_own_sessions_keeps_order_only_with_option(url, ordered, shop):
     async def update(shop, status):
         async with AsyncSession(shop.engine) as session:
             await assign_status(session, status)
@@ -200,7 +200,6 @@ async def test_race_of_unflushed_own_sessions_keeps_order_or_warns(url, ordered,
 
     await shop.race(update)
     await assert_committed(url, UPDATE_ORDER if ordered else SEND_ORDER)
-    assert caplog.text.count("unflushed update of Order") == (not ordered)
 
 
 async def update_in_callee(shop, status):

@@ -228,8 +228,8 @@ def test_outbox_rejects_second_participant_for_same_cluster() -> None:
     ledger = PostgreSQL("ledger", f"postgresql://nobody@{CLOSED_ADDRESS}/none")
     events = Kafka("events", "a:9092,b:9092", mode="outbox", outbox=ledger)
     with pytest.raises(ConfigurationError, match="are one Kafka cluster"):
-        create_coordinator(ledger, events, Kafka("audit", "b:9092"))
-    create_coordinator(ledger, events, Kafka("audit", "c:9092"))
+        create_coordinator(ledger, events, Kafka("audit", "b:9092", mode="prepared"))
+    create_coordinator(ledger, events, Kafka("audit", "c:9092", mode="prepared"))
 
 
 async def test_outbox_without_coordinator_is_reported() -> None:

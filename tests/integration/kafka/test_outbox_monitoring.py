@@ -53,7 +53,7 @@ async def test_outbox_reads_agree_when_closed_open_or_on_another_loop(stock_data
             create = create_engine if is_sync else create_async_engine
             target = create(target.replace("postgresql:", f"postgresql+{driver}:"))
         shop = PostgreSQL("shop", target)
-        events = Kafka("events", CLOSED_ADDRESS, mode="outbox", outbox=shop, ordered=True)
+        events = Kafka("events", CLOSED_ADDRESS, mode="outbox", outbox=shop)
         stack.callback(query, stock_database, 'DROP SCHEMA IF EXISTS "tenant {%}" CASCADE')
         query(stock_database, f"DROP TABLE IF EXISTS {TABLE}")
         assert await events.outbox.create()

@@ -117,4 +117,4 @@ async def test_relay_uses_the_function_of_the_configuration_file(
 @pytest.mark.parametrize("partitioner", ["crc32", None, ["murmur2"]])
 def test_unknown_partitioner_is_rejected(partitioner: Any) -> None:
     with pytest.raises(ConfigurationError, match="expected one of murmur2_random, "):
-        Kafka("events", CLOSED_ADDRESS, partitioner=partitioner)
+        Kafka("events", CLOSED_ADDRESS, mode="prepared", partitioner=partitioner)

@@ -265,7 +265,7 @@ def test_relay_query_uses_index(database: str) -> None:
 
 
 async def test_relay_rejects_invalid_use(shop: Shop) -> None:
-    prepared = Kafka("events", shop.servers)
+    prepared = Kafka("events", shop.servers, mode="prepared")
     with pytest.raises(ConfigurationError, match="is in mode prepared: a relay is for mode outb"):
         Relay(shop.coordinator, prepared)
     with pytest.raises(ConfigurationError, match="events is not a participant of this coordin"):

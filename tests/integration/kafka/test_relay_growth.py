@@ -71,7 +71,7 @@ async def test_round_reads_no_more_in_a_larger_backlog(
     request, server, state, broker, topic, reads, monkeypatch
 ):
     monkeypatch.setattr(outbox_floor, "FULL_SEARCH_SECONDS", inf)
-    database = create_outbox_table(request.getfixturevalue(server), ordered=True)
+    database = create_outbox_table(request.getfixturevalue(server))
     shop = Shop(database, broker.bootstrap_servers)
     relay = shop.relay(round_interval=0)
     relay._is_polling = True  # each `once` is one poll of `run`
@@ -100,7 +100,7 @@ async def test_round_reads_no_more_in_a_larger_backlog(
 
 @pytest.mark.parametrize("state", STATES)
 async def test_status_reads_a_backlog_once_and_monitoring_only_its_start(database, state):
-    table = Shop(create_outbox_table(database, ordered=True)).events._outbox
+    table = Shop(create_outbox_table(database)).events._outbox
     insert(database, "orders", 3)
     with table_state(database, state, TABLE):
         for count in (SMALL, LARGE):

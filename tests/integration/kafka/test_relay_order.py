@@ -14,6 +14,7 @@ from syncpoint.participants.kafka.relay import waits as relay_waits
 from syncpoint.participants.postgres.sql.statements import CHECK_BUILT_IN_CONSTRAINTS
 from syncpoint.testing import crash_at
 from tests.support.marks import long
+from tests.support.participants.kafka.direct import insert_rows
 from tests.support.participants.kafka.outbox import (
     TABLE,
     Shop,
@@ -35,7 +36,7 @@ def no_patience(monkeypatch):
 
 @pytest.fixture
 async def shop(database, broker):
-    shop = Shop(create_outbox_table(database, ordered=True), broker.bootstrap_servers)
+    shop = Shop(create_outbox_table(database), broker.bootstrap_servers)
     async with shop.coordinator:
         yield shop
 
@@ -133,8 +134,8 @@ async def test_running_relay_notices_migration_and_logs_long_wait(
     shop, write, topic, records, monkeypatch
 ):
     monkeypatch.setattr(relay_waits, "WARN_AFTER_SECONDS", 0)
-    create_outbox_table(shop.database)
-    await shop.send(topic, [("key", value) for value in range(8)])
+    create_outbox_table(shop.database, ordered=False)
+    insert_rows(shop.database, topic, range(8))
     async with running_relay(shop.relay(rows_max=1)):  # enough rounds to prepare its statements
         await until_published(shop.database)
         await asyncio.to_thread(query, shop.database, ORDERED_DEFINITION.create_sql)
@@ -160,7 +161,7 @@ async def test_single_pass_waits_briefly_for_writer(shop, write, monkeypatch):
 
 @pytest.mark.long
 async def test_rows_still_wait_after_server_restart(database, postgres_server, broker, write):
-    shop = Shop(create_outbox_table(database, ordered=True), broker.bootstrap_servers)
+    shop = Shop(create_outbox_table(database), broker.bootstrap_servers)
     write(1, prepare="slow")
     write(2)
     postgres_server.stop()
@@ -227,14 +228,14 @@ async def test_only_its_topic_waits_for_a_commit_in_another_database(
 
 
 def test_order_trigger_does_not_postpone_the_check_of_constraints(database):
-    with psycopg.connect(create_outbox_table(database, ordered=True)) as connection:
+    with psycopg.connect(create_outbox_table(database)) as connection:
         connection.execute(DEFERRED_VIOLATION)
         with pytest.raises(psycopg.errors.UniqueViolation):
             connection.execute(CHECK_BUILT_IN_CONSTRAINTS)
 
 
 def test_order_trigger_fails_if_row_security_hides_the_row(database):
-    with psycopg.connect(create_outbox_table(database)) as connection:
+    with psycopg.connect(create_outbox_table(database, ordered=False)) as connection:
         connection.execute(
             f"CREATE ROLE outbox_owner; ALTER TABLE {TABLE} OWNER TO outbox_owner, "
             "ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY"

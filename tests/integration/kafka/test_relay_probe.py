@@ -53,12 +53,12 @@ def start(database, broker, monkeypatch):
     monkeypatch.setattr(probe, "LIFETIME_SECONDS", inf)
     for interval in ("MAX_POLL_INTERVAL", "ACTIVE_POLL_INTERVAL", "ROUND_INTERVAL"):
         monkeypatch.setattr(polling, interval, 0.01)
-    create_outbox_table(database, ordered=True)
+    create_outbox_table(database)
 
     @asynccontextmanager
     async def start(ledger=None, name="events", **options):
         ledger = ledger or PostgreSQL("ledger", database)
-        events = Kafka(name, broker.bootstrap_servers, outbox=ledger, ordered=True)
+        events = Kafka(name, broker.bootstrap_servers, outbox=ledger)
         async with Coordinator("memory:", cluster="shop", participants=[ledger, events]) as shop:
             relay = CountingRelay(shop, events, **options)
             async with running_relay(relay):
@@ -116,7 +116,7 @@ async def test_probe_is_not_used_where_the_server_cannot_convert_its_escapes(sta
     name = f"ascii_{secrets.token_hex(4)}"
     query(database, f"CREATE DATABASE {name} ENCODING SQL_ASCII TEMPLATE template0")
     url = f"{database.rpartition('/')[0]}/{name}?client_encoding=utf8"
-    create_outbox_table(url, ordered=True)
+    create_outbox_table(url)
     async with start(PostgreSQL("ledger", url)) as relay:
         assert relay.rounds > 1
 

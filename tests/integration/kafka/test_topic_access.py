@@ -52,7 +52,7 @@ def secured(tmp_path_factory):
 
 @pytest.fixture
 async def admin(secured):
-    events = Kafka("events", secured.plain)
+    events = Kafka("events", secured.plain, mode="prepared")
     async with Coordinator("memory:", cluster="admin", participants=[events]):
         cluster = await events.cluster()
         await allow(cluster, TRANSACTIONAL_ID, "sp:", WRITE, DESCRIBE)
@@ -180,7 +180,7 @@ async def test_single_pass_publishes_to_automatically_created_topics(secured, da
 async def test_missing_acl_ends_consumer(secured, admin, on_topic, on_group, error):
     topic = await new_allowed_topic(secured, admin, on_topic)
     await allow(admin, GROUP, topic, on_group)
-    events = Kafka("events", secured.sasl, **LOGIN)
+    events = Kafka("events", secured.sasl, mode="prepared", **LOGIN)
     async with Coordinator("memory:", cluster="shop", participants=[events]) as coordinator:
         consumer = Consumer(coordinator, events, topic, group=topic)
         with pytest.raises(error, match=r"(?i)authorization"):

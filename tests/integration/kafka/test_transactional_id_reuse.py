@@ -105,7 +105,7 @@ async def test_open_id_of_other_participant_on_same_brokers_is_not_quarantined(
 ) -> None:
     log = f"sqlite:///{tmp_path}/log.db"
     store = SendingService(broker.bootstrap_servers, topic, log=log)
-    audit = Kafka("audit", broker.bootstrap_servers)
+    audit = Kafka("audit", broker.bootstrap_servers, mode="prepared")
     other = Coordinator(log, cluster=store.coordinator.cluster, participants=[audit])
     async with store.coordinator, other:
         async with store.coordinator.transaction() as transaction:
@@ -220,7 +220,7 @@ async def test_ids_are_not_reused_below_transaction_version_2(
     assert not any(is_pooled_id(name, get_log_id(before)) for name in before)
     findings = {
         finding.subject: finding
-        for finding in await Kafka("events", servers).check(None, Settings())
+        for finding in await Kafka("events", servers, mode="prepared").check(None, Settings())
     }
     assert findings["transactional ids"].level is Level.NOTE
     assert "upgrade --feature transaction.version=2" in findings["transactional ids"].fix

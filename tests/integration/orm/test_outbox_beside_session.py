@@ -22,7 +22,7 @@ from sqlalchemy.util import await_only, greenlet_spawn
 
 from syncpoint import Coordinator, TransactionAborted, TransactionError
 from syncpoint.kafka import Kafka
-from syncpoint.participants.kafka.outbox.table import CREATE
+from syncpoint.participants.kafka.outbox.table import ORDERED_DEFINITION
 from syncpoint.participants.orm.sqlalchemy import held_connection
 from tests.integration.orm import notes_app
 from tests.integration.orm.notes_app import App, Note, count, on
@@ -47,7 +47,8 @@ class Shop(App):
         self.server = server
         self.role = f"tenant_{uuid.uuid4().hex[:12]}"
         self.administer(
-            f"DROP TABLE IF EXISTS syncpoint_outbox; {CREATE}; CREATE ROLE {self.role}; "
+            f"DROP TABLE IF EXISTS syncpoint_outbox; {ORDERED_DEFINITION.create_sql}; "
+            f"CREATE ROLE {self.role}; "
             f"CREATE SCHEMA {TENANT} AUTHORIZATION {self.role} "
             "CREATE TABLE note (id int PRIMARY KEY, body text)"
         )

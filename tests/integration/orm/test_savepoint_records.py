@@ -33,16 +33,14 @@ each_way_to_join = pytest.mark.parametrize("way", long_except(AUTO_ENLIST, "sess
 class OutboxApp(App):
     """The application with note 1, and with an outbox if it is on PostgreSQL."""
 
-    def __init__(self, server, driver, second_database, way, ordered):
+    def __init__(self, server, driver, second_database, way):
         super().__init__(server, driver, second_database, auto_enlist=AUTO_ENLIST[way])
         self.way = way
         self.database = self.notes if self.is_async else self.notes.blocking
         self.query("INSERT INTO note VALUES (1, '')")
         if not self.is_mysql:
             create_outbox_table(server)
-            self.kafka = Kafka(
-                "events", CLOSED_ADDRESS, mode="outbox", outbox=self.notes, ordered=ordered
-            )
+            self.kafka = Kafka("events", CLOSED_ADDRESS, mode="outbox", outbox=self.notes)
             self.events = self.kafka if self.is_async else self.kafka.blocking
             participants = [self.notes, self.other, self.kafka]
             self.coordinator = Coordinator("memory:", cluster="shop", participants=participants)
@@ -84,15 +82,8 @@ def way():
 
 
 @pytest.fixture
-def ordered():
-    return False
-
-
-@pytest.fixture
-async def app(server, driver, second_database, way, ordered):
-    app = OutboxApp(server, driver, second_database, way, ordered)
-    if ordered:
-        await app.kafka._outbox.create()
+async def app(server, driver, second_database, way):
+    app = OutboxApp(server, driver, second_database, way)
     async with app.coordinator:
         yield app
     checked_out = app.engine.pool.checkedout()
@@ -395,62 +386,3 @@ async def test_rollback_aborts_if_a_record_precedes_the_savepoint(app, is_undone
     with pytest.raises(TransactionAborted, match="did not cover") if is_undone else nullcontext():
         await app.run_in_session(work)
     assert app.records == ([] if is_undone else [1])
-
-
-@on("psycopg", "asyncpg", among=POSTGRES)
-@pytest.mark.parametrize(
-    ("way", "change", "ordered"),
-    [("session", "update", False), ("strict", "delete", False), ("strict", "update", True)],
-)
-async def test_unflushed_update_warns_once_unless_ordered(app, change, ordered, caplog):
-    def work(session):
-        note = session.get(Note, 1)
-        note.body = ""  # its present value
-        session.add(Note(id=2))
-        app.send(1, b"key")
-        note.body = "flushed"
-        app.send(2)
-        event.listen(session, "after_flush", lambda *_: app.send(3, b"key"), once=True)
-        session.flush()
-        app.send(4, b"key")
-        assert not list_warnings(caplog, "unflushed")
-        if change == "delete":
-            session.delete(note)
-        else:
-            note.body = "pending"
-        app.send(5, b"key")
-        app.send(6, b"key")
-
-    await app.run_in_session(work)
-    assert app.records == [1, 2, 3, 4, 5, 6]
-    warnings = list_warnings(caplog, "unflushed update of Note")
-    assert len(warnings) == (0 if ordered else 1)
-    assert all("flush()" in each and "ordered=True" in each for each in warnings)
-
-
-@pytest.mark.parametrize("driver", ["psycopg"])
-async def test_search_for_unflushed_updates_is_linear(app, caplog):
-    size = 200
-    examined = []
-
-    class Counting(Session):
-        def is_modified(self, instance, **options):
-            examined.append(instance)
-            return super().is_modified(instance, **options)
-
-    def work():
-        with Counting(app.engine) as session, session.begin():
-            notes = [Note(id=key + 2, body="") for key in range(size)]
-            session.add_all(notes)
-            session.flush()
-            for note in notes:
-                note.body = ""
-            for number in range(size):
-                app.send(number, b"key")
-            assert size <= len(examined) <= 25 * size
-            notes[0].body = "changed"
-            for number in range(20):
-                app.send(number, b"key")
-
-    await app.run(work)
-    assert len(list_warnings(caplog, "unflushed update")) == 1

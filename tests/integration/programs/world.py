@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import gc
+import inspect
 import itertools
 import logging
 import secrets
@@ -105,7 +106,8 @@ class World:
         }
         self._names, self._engines = set_up_stack(configuration, addresses)
         brokers = addresses.get("brokers", CLOSED_ADDRESS)
-        ordered = {"ordered": True} if configuration.ordered else {}
+        has_option = "ordered" in inspect.signature(Kafka).parameters  # 0.7.0 lacks it
+        ordered = {"ordered": configuration.ordered} if has_option else {}
         events = Kafka("events", brokers, mode="outbox", outbox=self._names["a"], **ordered)
         secret = secrets.token_hex(16)
         self._hosts = {name: ServiceHost(configuration.is_sync, secret) for name in (SHOP, STOCK)}

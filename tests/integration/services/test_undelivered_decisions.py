@@ -251,7 +251,9 @@ async def test_kafka_branch_awaits_caller_and_frees_its_id(
     def send(kafka):
         kafka.blocking.send(topic, b"reserved")
 
-    first, second = (start_worker(Kafka("events", broker.bootstrap_servers), send) for _ in "ab")
+    first, second = (
+        start_worker(Kafka("events", broker.bootstrap_servers, mode="prepared"), send) for _ in "ab"
+    )
     listings = count_calls(monkeypatch, first.participant, "recover")
     commits = count_calls(monkeypatch, first.participant, "commit")
     may_deliver = threading.Event()

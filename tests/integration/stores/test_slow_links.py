@@ -114,7 +114,7 @@ async def use_kafka(request, network, log):
     topic = await asyncio.to_thread(new_topic, brokers)
     # Bootstrap servers share the timeout of a request.
     servers = [await network.route(brokers.external_address) for _ in range(3)]
-    participant = Kafka("far", servers)
+    participant = Kafka("far", servers, mode="prepared")
 
     async def count():
         return len(await read_visible(brokers.bootstrap_servers, topic))

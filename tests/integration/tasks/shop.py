@@ -14,7 +14,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 from syncpoint import Coordinator, Sagas
 from syncpoint.http import Services, TransactionMiddleware
 from syncpoint.kafka import Kafka
-from syncpoint.participants.kafka.outbox.outbox import CREATE
+from syncpoint.participants.kafka.outbox.table import ORDERED_DEFINITION
 from syncpoint.postgres import PostgreSQL
 from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.participants.http.services import SECRET, serving
@@ -149,7 +149,7 @@ async def open_shop(server, *, others=(), define=lambda shop: None):
     urls = {name: new_database(server) for name in ("main", "raw", "async", "asyncpg", "sync")}
     for url in urls.values():
         query(url, "CREATE TABLE note (id serial PRIMARY KEY, text text)")
-    query(urls["raw"], CREATE)
+    query(urls["raw"], ORDERED_DEFINITION.create_sql)
     app = FastAPI()
     async with AsyncExitStack() as stack:
         shop = Shop(urls, await stack.enter_async_context(serving(app)), app, others)

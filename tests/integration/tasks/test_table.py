@@ -179,7 +179,7 @@ async def test_owner_reuses_an_object_that_a_task_may_not(postgres_server):
 
 
 async def test_table_in_kafka_handler(postgres_server, broker, topic, take_warnings):
-    orders = Kafka("orders", broker.bootstrap_servers)
+    orders = Kafka("orders", broker.bootstrap_servers, mode="prepared")
     handled = []
 
     async def handle(record):

@@ -16,7 +16,7 @@ from syncpoint.postgres import PostgreSQL
 
 KINDS = {
     "postgresql": (PostgreSQL, {"url": "postgresql://db/shop"}),
-    "kafka": (Kafka, {"bootstrap_servers": "broker:9092"}),
+    "kafka": (Kafka, {"bootstrap_servers": "broker:9092", "mode": "prepared"}),
 }
 
 

@@ -104,7 +104,7 @@ def test_first_use_waits_for_a_slow_login() -> None:
 
 def test_first_use_continues_without_brokers() -> None:
     with socket.create_server(("127.0.0.1", 0)) as stopped:
-        events = Kafka("events", f"127.0.0.1:{stopped.getsockname()[1]}")
+        events = Kafka("events", f"127.0.0.1:{stopped.getsockname()[1]}", mode="prepared")
     coordinator = create_coordinator(events)
     with closing(coordinator.blocking):
         assert coordinator.transactional(lambda: "page")() == "page"

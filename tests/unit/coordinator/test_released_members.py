@@ -50,7 +50,7 @@ async def test_released_attributes_can_be_read_and_assigned() -> None:
         sagas.step(name="step", harmless=True)(function),
         sagas.saga(name="saga")(function),
         # These are not opened, so they make no connection.
-        Kafka("events", "127.0.0.1:1"),
+        Kafka("events", "127.0.0.1:1", mode="prepared"),
         PostgreSQL("accounts", "postgresql://127.0.0.1:1/none"),
         Services("services", ["http://127.0.0.1:1"], secret="0123456789abcdef"),
     ):

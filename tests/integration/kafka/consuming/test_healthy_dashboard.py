@@ -33,7 +33,6 @@ kind = "kafka"
 bootstrap_servers = "{orders.servers}"
 mode = "outbox"
 outbox = "shop"
-ordered = true
 """
 APP = """
 import asyncio
@@ -46,7 +45,7 @@ from syncpoint.postgres import PostgreSQL
 
 engine = create_async_engine("{orders.url}".replace("postgresql:", "postgresql+psycopg:"))
 shop = PostgreSQL("shop", engine)
-events = Kafka("events", "{orders.servers}", mode="outbox", outbox=shop, ordered=True)
+events = Kafka("events", "{orders.servers}", mode="outbox", outbox=shop)
 coordinator = Coordinator("{orders.log}", cluster="shop", participants=[shop, events])
 sagas = Sagas(coordinator)
 

@@ -238,6 +238,7 @@ def write_config(directory: Path, database: str) -> Path:
         f'cluster = "shop"\nlog = "sqlite:///{directory}/log.db"\n'
         f'[participants.accounts]\nkind = "postgresql"\nurl = "{database}"\n'
         f'[participants.events]\nkind = "kafka"\nbootstrap_servers = "{CLOSED_ADDRESS}"\n'
+        'mode = "prepared"\n'
     )
     return path
 

@@ -175,7 +175,7 @@ class KafkaHarness:
         """Kept to count connections after `close`, when the participant has dropped its manager."""
 
     def participant(self) -> Kafka:
-        return Kafka("events", self.servers, max_request_size=2 * OVERSIZED_BYTES)
+        return Kafka("events", self.servers, mode="prepared", max_request_size=2 * OVERSIZED_BYTES)
 
     def other_participant(self) -> Kafka:
         return Kafka("events", self.start_other_cluster())

@@ -34,8 +34,8 @@ def test_url_passed_as_name_is_masked(kind: Any, given: str) -> None:
 def test_url_passed_as_other_argument_is_masked(given: Any) -> None:
     mistakes: list[tuple[str, Callable[[], object]]] = [
         ("is not a participant", lambda: Coordinator("memory:", cluster="s", participants=[given])),
-        ("is not an address", lambda: Kafka("events", given)),
-        ("must be a string such as", lambda: Kafka("events", {"url": given})),
+        ("is not an address", lambda: Kafka("events", given, mode="prepared")),
+        ("must be a string such as", lambda: Kafka("events", {"url": given}, mode="prepared")),
         ("takes first the name", lambda: Kafka("events", "b", mode="outbox", outbox=given)),
         ("outbox is", lambda: Kafka("events", "b", mode="outbox", outbox=[given])),
     ]

@@ -13,7 +13,7 @@ from syncpoint.kafka import Kafka
 from syncpoint.postgres import PostgreSQL
 
 accounts = PostgreSQL("accounts", "postgresql://app@db1/accounts")
-events = Kafka("events", "broker:9092")
+events = Kafka("events", "broker:9092", mode="prepared")
 outbox = Kafka("outbox", "broker:9092", mode="outbox", outbox=accounts)
 ASYNC_METHODS: list[Callable[[], Any]] = [
     lambda: accounts.connection(),

@@ -34,7 +34,7 @@ def test_installed_release_is_accepted():
 async def test_missing_name_is_reported_at_open(monkeypatch, unused_tcp_port, cls, name):
     rename(monkeypatch, cls, name)
     aiokafka_compat.verify.cache_clear()
-    events = Kafka("events", f"127.0.0.1:{unused_tcp_port}")
+    events = Kafka("events", f"127.0.0.1:{unused_tcp_port}", mode="prepared")
     message = rf"aiokafka {aiokafka.__version__} .*\.{name}\. Fix: .*pip install"
     with pytest.raises(ConfigurationError, match=message):
         async with Coordinator("memory:", cluster="shop", participants=[events]):

@@ -30,7 +30,7 @@ class AsyncCallable:
 
 @pytest.fixture
 def events():
-    return Kafka("events", "kafka.invalid:9092")
+    return Kafka("events", "kafka.invalid:9092", mode="prepared")
 
 
 @pytest.mark.parametrize(

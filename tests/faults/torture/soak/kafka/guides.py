@@ -40,7 +40,7 @@ def write_services(directory: Path) -> None:
 def add_direct_rounds(directory: Path) -> None:
     """Turn the option on in the `shop.py` that `write_services` has written."""
     shop = directory / "shop.py"
-    options = "outbox=database, ordered=True"
+    options = "outbox=database"
     shop.write_text(_replace_line(shop.read_text(), options, f"{options}, direct_rounds=True"))
 
 

@@ -120,7 +120,7 @@ class Operator:
         lines += [f"{name} = {value}" for name, value in SETTINGS.items()]
         for name, url in urls.items():
             lines += [f"[participants.{name}]", 'kind = "postgresql"', f'url = "{url}"']
-        lines += ["[participants.consumed-events]", 'kind = "kafka"']
+        lines += ["[participants.consumed-events]", 'kind = "kafka"', 'mode = "prepared"']
         lines += [f'bootstrap_servers = "{self._stage.brokers.bootstrap_servers}"']
         (self._directory / "syncpoint.toml").write_text("\n".join(lines))
         python = versions.command() if self._stage.release else [sys.executable]

@@ -121,7 +121,7 @@ ledger = PostgreSQL(LEDGER, plan.urls[LEDGER], pool_size=POOL_SIZE)
 if plan.has_outbox:
     events = Kafka("events", plan.brokers, mode="outbox", outbox=accounts)
 else:
-    events = Kafka("consumed-events", plan.brokers)
+    events = Kafka("consumed-events", plan.brokers, mode="prepared")
 participants = [accounts, ledger, events]
 if plan.extra_participant:
     participants.append(PostgreSQL(plan.extra_participant, plan.urls[plan.extra_participant]))
