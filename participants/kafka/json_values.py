@@ -11,6 +11,7 @@ import math
 import re
 from collections.abc import Callable, Mapping
 from datetime import date
+from decimal import Decimal
 from typing import Any
 
 import msgspec
@@ -18,9 +19,17 @@ import msgspec
 from syncpoint.coordinator.errors import ConfigurationError, add_advice
 from syncpoint.coordinator.values import plain
 from syncpoint.coordinator.values.errors import UnloadedAttribute
-from syncpoint.coordinator.values.hints import UnionMember, describe, field_annotations
+from syncpoint.coordinator.values.hints import (
+    UnionMember,
+    describe,
+    field_annotations,
+    reachable_classes,
+)
 from syncpoint.coordinator.values.records import is_pydantic
 from syncpoint.coordinator.values.unloaded import encode_loaded
+
+from .json_decimals import quote_long_decimals
+from .json_subclasses import dump_as, find_omissions
 
 _NON_FINITE = {"nan": "NaN", "inf": "Infinity", "-inf": "-Infinity"}
 _STRING_FOR_FLOAT = re.compile(r"Expected `[^`]*float[^`]*`, got `str`")
@@ -40,13 +49,17 @@ class _UnsupportedType(TypeError):
     """An encoding error whose message quotes no data."""
 
 
+class _OmittedFields(TypeError):
+    """A model that would be sent without some of its fields. The message quotes no data."""
+
+
 def encode_json(json: object, value: object) -> bytes | RejectedValue:
     """Return a record's value for the arguments `json` and `value`."""
     if value is not None:
         return RejectedValue("a record has both value and json: give only one of them")
     try:
         return msgspec.json.encode(_to_builtins(json))
-    except UnloadedAttribute as error:
+    except (UnloadedAttribute, _OmittedFields) as error:
         return RejectedValue(f"json cannot be encoded: {error}", error)
     except Exception as error:  # a model's serializer may raise anything
         reason = str(error) if isinstance(error, _UnsupportedType) else type(error).__name__
@@ -88,9 +101,14 @@ def _convert_unsupported(value: object) -> object:
     raise _UnsupportedType(f"unsupported type {type(value).__name__}")
 
 
-def _dump_model(value: Any) -> object:
-    serializer = value.__pydantic_serializer__
-    return serializer.to_python(value, mode="json", by_alias=True, round_trip=True)
+def _dump_model(value: object) -> object:
+    dumped = dump_as(type(value), value)
+    if omission := next(find_omissions(value, dumped), None):
+        raise _OmittedFields(
+            f"{omission}: annotate the field with SerializeAsAny[...] to send everything, or give "
+            "an instance of the declared class"
+        )
+    return dumped
 
 
 def create_deserializer(value_type: object) -> Callable[[bytes | None], object]:
@@ -103,8 +121,12 @@ def create_deserializer(value_type: object) -> Callable[[bytes | None], object]:
             f"{_SUPPORTED}, or use value_deserializer"
         ) from error
     name = value_type.__name__ if isinstance(value_type, type) else str(value_type)
+    classes = reachable_classes(value_type)
+    rounds_decimals = Decimal in classes and any(map(is_pydantic, classes))
 
     def deserialize(data: bytes | None) -> object:
+        if data and rounds_decimals:
+            data = quote_long_decimals(data, value_type)
         try:
             return decode(b"null" if data is None else data)
         except ValueError as error:

@@ -197,6 +197,28 @@ async def test_async_deserializers_are_awaited(orders, service):
     assert seen == [ZeroDivisionError, (3, 12), (3, 6)]
 
 
+@pytest.mark.parametrize("records_per_transaction", [1, 3])
+async def test_on_deserialization_error_skips_no_record_in_an_outage(
+    orders, service, records_per_transaction
+):
+    seen = []
+    outages = [ConnectionRefusedError(), ConnectionResetError()]
+
+    async def decode(data):
+        if outages:
+            raise ValueError("the schema cannot be fetched") from outages.pop()
+        return await invert(data)
+
+    async def note(record, error=None):
+        seen.append(type(error) if error else record.value)
+
+    await orders.produce([4, 0, 6])
+    options = {"value_deserializer": decode, "records_per_transaction": records_per_transaction}
+    async with service.running(note, attempts=1, on_deserialization_error=note, **options):
+        await until(lambda: len(seen) >= 3)
+    assert seen == [3, ZeroDivisionError, 2]
+
+
 async def test_task_of_a_synchronous_deserializer_is_left_to_the_handler(orders, service):
     async def handle(record):
         raise LookupError(await record.value)

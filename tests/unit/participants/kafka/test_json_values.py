@@ -10,7 +10,9 @@ import sys
 import traceback
 from datetime import UTC, datetime
 from decimal import Decimal
+from operator import attrgetter
 from types import MappingProxyType
+from typing import Annotated, Any
 from uuid import UUID
 
 import msgspec
@@ -105,24 +107,101 @@ class GiftLine(Line):
     note: str
 
 
-def test_subclass_keeps_its_fields_only_with_serialize_as_any():
-    class Order(pydantic.BaseModel):
-        plain: Line
-        complete: pydantic.SerializeAsAny[Line]
-
-    gift = GiftLine(unitPrice=1, note="for Ada")
-    sent = json.loads(encode_json(Order(plain=gift, complete=gift), None))
-    assert "note" not in sent["plain"]
-    assert sent["complete"]["note"] == "for Ada"
+@dataclasses.dataclass
+class Box:
+    size: int
 
 
-def test_long_decimal_keeps_its_digits_as_a_string_or_without_pydantic():
-    price = Decimal("12345678901234567890.123456789")
-    as_number = f'{{"unitPrice": {price}}}'.encode()
-    assert create_deserializer(Line)(as_number).unit_price != price
-    assert create_deserializer(Line)(encode_json({"unitPrice": price}, None)).unit_price == price
-    plain_line = dataclasses.make_dataclass("PlainLine", [("unitPrice", Decimal)])
-    assert create_deserializer(plain_line)(as_number).unitPrice == price
+@dataclasses.dataclass
+class GiftBox(Box):
+    note: str
+
+
+@dataclasses.dataclass
+class Pallet:
+    line: Line
+
+
+class OpenLine(Line, extra="allow"):
+    pass
+
+
+class PlainLine(Line):
+    margin: int = pydantic.Field(0, exclude=True)
+
+
+GIFT = GiftLine(unitPrice=1, note="for Ada")
+
+
+def hold(annotation, value):
+    return pydantic.create_model("Holder", held=(annotation, ...))(held=value)
+
+
+@pytest.mark.parametrize(
+    ("value", "lost"),
+    [
+        (hold(Line, GIFT), "a GiftLine in a field of type Line would lose note"),
+        (hold(Line | None, GIFT), "note"),
+        (hold(dict[str, list[Line]], {"a": [LINE, GIFT]}), "note"),
+        (hold(Cart, Cart(**FIELDS | {"lines": [GIFT]})), "note"),
+        (hold(Pallet, Pallet(GIFT)), "note"),
+        (hold(Box, GiftBox(1, "for Ada")), "GiftBox in a field of type Box would lose note"),
+        (hold(pydantic.BaseModel, GIFT), "note, unitPrice, weight"),
+        (hold(Line, OpenLine(unitPrice=1, Ada=1)), "its extra fields"),
+        (pydantic.RootModel[list[Line]]([GIFT]), "note"),
+        ({"carts": [Box(hold(Line, GIFT))]}, "note"),
+    ],
+)
+def test_json_rejects_a_subclass_whose_fields_would_be_lost(value, lost):
+    reason = encode_json(value, None).reason
+    assert lost in reason and "SerializeAsAny" in reason and "Ada" not in reason
+
+
+@pytest.mark.parametrize(
+    ("value", "has_note"),
+    [
+        (GIFT, True),
+        (Pallet(GIFT), True),
+        (hold(pydantic.SerializeAsAny[Line], GIFT), True),
+        (hold(Line | GiftLine, GIFT), True),
+        (hold(Any, GIFT), True),
+        (hold(Line, PlainLine(unitPrice=1)), False),
+        (hold(Annotated[Line, pydantic.PlainSerializer(lambda line: {"id": 1})], GIFT), False),
+        (hold(Annotated[Line, pydantic.Field(exclude=True)], GIFT), False),
+    ],
+)
+def test_json_accepts_a_subclass_that_loses_nothing_by_accident(value, has_note):
+    assert (b"for Ada" in encode_json(value, None)) == has_note
+
+
+class Quote(pydantic.BaseModel, strict=True):
+    price: Decimal = pydantic.Field(validation_alias=pydantic.AliasPath("prices", 0))
+    rate: float
+    other: Any
+
+
+@pytest.mark.parametrize("price", ["25.000000000000000001", "-1234567890123456789012", "1e-400"])
+@pytest.mark.parametrize(
+    ("value_type", "document", "path"),
+    [
+        (Line, '{"unitPrice": N}', "unit_price"),
+        (Line | None, '{"unitPrice": "N"}', "unit_price"),
+        (Pallet, '{"line": {"unitPrice": N}}', "line.unit_price"),
+        (Quote, '{"prices": [N], "rate": N, "other": N}', "price"),
+        (pydantic.RootModel[Decimal], "N", "root"),
+    ],
+)
+def test_long_decimal_keeps_its_digits(value_type, document, path, price):
+    value = create_deserializer(value_type)(document.replace("N", price).encode())
+    assert attrgetter(path)(value) == Decimal(price)
+    assert not isinstance(getattr(value, "other", None), str)
+
+
+def test_long_decimal_keeps_its_digits_in_collections():
+    price = Decimal("25.000000000000000001")
+    holder = pydantic.RootModel[dict[str, list[tuple[float, Decimal | None]]]]
+    value = create_deserializer(holder)(f'{{"a": [[{price}, {price}], [NaN, null]]}}'.encode())
+    assert value.root["a"][0] == (25.0, price)
 
 
 @pytest.mark.parametrize("cls", [Cart, Parcel, Shipment])
@@ -152,7 +231,7 @@ def test_tombstone_needs_an_optional_type(cls):
 )
 def test_unusable_value_type_is_rejected_at_declaration(options):
     with pytest.raises(ConfigurationError, match="value_type"):
-        Kafka("events", CLOSED_ADDRESS).consumer("orders", "billing", **options)
+        Kafka("events", CLOSED_ADDRESS, mode="prepared").consumer("orders", "billing", **options)
 
 
 def test_pydantic_is_optional():

@@ -184,10 +184,6 @@ CORRECT_VALUES = {
         lambda it: Box([math.nan, expire_secret(it)]),
         {"content": ["NaN", {"id": 1, "title": "chair"}]},
     ),
-    "base class": (
-        lambda it: wrap_in_field(PublicArticle, expire_title(it)),
-        {"content": {"id": 1}},
-    ),
     "serializer that ignores it": (
         lambda it: wrap_in_field(serialize_with(lambda row: row.id), expire_title(it)),
         {"content": 1},
@@ -214,6 +210,11 @@ class Line(pydantic.BaseModel):
 def test_value_that_lacks_nothing_is_encoded(session, case):
     create, expected = CORRECT_VALUES[case]
     assert json.loads(encode_json(create(session), None)) == expected
+
+
+def test_row_in_a_field_of_its_base_class_is_rejected(session):
+    value = wrap_in_field(PublicArticle, session.get(Article, 1))
+    assert "PublicArticle would lose title:" in encode_json(value, None).reason
 
 
 def test_refreshed_row_is_encoded_without_the_column_that_its_model_defers(session):
