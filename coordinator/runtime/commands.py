@@ -15,7 +15,6 @@ from ..sanitize import shell_quote
 _WITHOUT_OPTIONS = (("dev",), ("demo",), ("bench",), ("log", "copy"))
 _WITH_BOTH_OPTIONS = ("serve", "check", "token", "audit")
 """The commands that read the daemon's settings. Others refuse `--config` together with `--app`."""
-_RUNNING_SAGAS = (("serve",), ("outbox", "relay"))
 _GROUPS = re.compile("backup|log|outbox|consumers|barrier|locks|sagas|schedules|token|audit")
 
 _WORD = r"""(?:\$'(?:\\.|[^'\\])*+'|'[^']*+'|"'"|[^\s`'])++"""
@@ -81,8 +80,6 @@ def _format_options(words: Sequence[str]) -> str:
     if is_group or _is_one_of(words, _WITHOUT_OPTIONS) or {"--app", "--config"} & set(words):
         return ""
     options = [] if _application is None else ["--app", _application]
-    if options and _is_one_of(words, _RUNNING_SAGAS):
-        options.append("--no-sagas")
     if _config is not None and (not options or words[0] in _WITH_BOTH_OPTIONS):
         options += ["--config", _config]
     return _join(options)

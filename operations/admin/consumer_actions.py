@@ -41,7 +41,7 @@ from syncpoint.participants.kafka.consumer.retry_status import (
     summarize_retries,
 )
 from syncpoint.saga.core.marks import join_names
-from syncpoint.saga.worker.extension import list_runtimes
+from syncpoint.saga.worker.extension import disable_sagas
 
 MAX_AUDITED_IDS = 1000
 RESULT_INTERVAL = 0.5
@@ -173,9 +173,8 @@ class RetryDeadLetters(_DeadLetterAction):
         declared = _find_declared(coordinator, events, group)
         self._runner = declared.consumer._handlers
         self._handler = declared.handler
-        for runtime in list_runtimes(coordinator):
-            # Or the first saga that the handler starts would turn this process into a worker.
-            runtime.registry.runs_sagas = False
+        # Or the first saga that the handler starts would turn this process into a worker.
+        disable_sagas(coordinator)
 
     async def apply(self, progress: Progress) -> Verdict:
         try:

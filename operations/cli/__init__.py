@@ -130,6 +130,8 @@ def _format_error(error: TransactionError, arguments: list[str]) -> str:
 
 
 def _format_usage_error(error: typer.TyperException) -> str:
+    if getattr(error, "option_name", "") == "--no-sagas":
+        return "--no-sagas has been removed, because only workers run sagas: omit it"
     if suggestions := getattr(error, "possibilities", None):
         # Typer counts the dashes as a resemblance, and so suggests unrelated options.
         typed = str(getattr(error, "option_name", ""))

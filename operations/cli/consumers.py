@@ -29,7 +29,7 @@ from syncpoint.coordinator.runtime.temporary_errors import is_driver_error
 from ..admin.roles import CONSUMER_RULES
 from . import consumer_output as output
 from .auditing import audited, set_outcome
-from .confirmation import confirm, is_interactive
+from .confirmation import confirm
 from .loader import open_coordinator
 from .options import CommonOptions, Reason, command
 from .sagas import DryRun
@@ -62,7 +62,9 @@ ParticipantOption = Annotated[
     typer.Option("--participant", metavar="NAME", help="Needed if several outboxes have GROUP."),
 ]
 AllOption = Annotated[bool, typer.Option("--all", help="Act on all of the group's dead letters.")]
-YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask first on a terminal.")]
+YesOption = Annotated[
+    bool, typer.Option("--yes", "-y", help="Do not ask first. Needed without a terminal.")
+]
 
 
 @command(app, "list")
@@ -293,7 +295,6 @@ def _run_action(
 ) -> int:
     """Preview, confirm and apply an action, print its result, and return the exit code."""
     coordinator = options.load_coordinator()
-    asks = asks and not options.json and is_interactive()
     with asyncio.Runner() as runner:  # an application's connection pools are bound to one loop
         code, message = runner.run(_run_open(coordinator, action.preview))
         if code:

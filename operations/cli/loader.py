@@ -38,7 +38,6 @@ from syncpoint.coordinator.runtime.commands import complete_commands, set_invoca
 from syncpoint.saga.core.failing import FailureThreshold
 from syncpoint.saga.journal.envelopes import with_payload_codec
 from syncpoint.saga.journal.export import open_journal
-from syncpoint.saga.worker.extension import list_runtimes, list_sagas_to_run
 
 from ..admin.sagas import SagaReader
 from ..server.access.replication import SharedAccess, read_sealed_access, read_shared_access
@@ -276,19 +275,6 @@ async def open_coordinator(
         yield
     finally:
         await coordinator.close()
-
-
-def disable_or_announce_sagas(coordinator: Coordinator, *, no_sagas: bool) -> None:
-    """Apply `--no-sagas` to an unopened coordinator, or else report the sagas that it will run."""
-    if no_sagas:
-        for runtime in list_runtimes(coordinator):
-            runtime.registry.runs_sagas = False
-    elif sagas := list_sagas_to_run(coordinator):
-        notify(
-            f"this process also runs the sagas {', '.join(sagas)}, as a worker does: add "
-            "--no-sagas to leave them to workers",
-            logging.WARNING,
-        )
 
 
 @contextmanager

@@ -64,15 +64,6 @@ Listen = Annotated[
     ),
 ]
 
-NoSagas = Annotated[
-    bool,
-    typer.Option(
-        "--no-sagas",
-        help="Leave sagas and their schedules to workers. By default, with --app, this process "
-        "also runs them.",
-    ),
-]
-
 RoundInterval = Annotated[
     float | None,
     typer.Option(

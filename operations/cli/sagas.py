@@ -60,7 +60,7 @@ from ..admin.saga_values import parse_arguments, parse_step_result
 from ..admin.starts import SagaIdTaken, Started, start_saga
 from ..lra.journal import select_journal
 from .auditing import audited, set_outcome
-from .confirmation import confirm, is_interactive
+from .confirmation import confirm
 from .identity import operator_name, terminal_principal
 from .loader import open_journals
 from .options import CommonOptions, Reason, command
@@ -184,8 +184,8 @@ _BULK_HELP = """
 
 Without ID, this acts on all unfinished sagas that match the filters, and reports those that it
 skips. It then exits 4 when any was rejected, and 5 when none matches. An empty filter value
-exits 2. On a terminal, it shows the count and asks first, unless --yes or --json is given;
-declining exits 1. Unless it was typed at a shell, it proceeds after ten seconds without an answer.
+exits 2. It shows the count and asks first, unless --yes is given. Declining exits 1, and without a
+terminal it exits 2.
 """
 
 
@@ -204,9 +204,8 @@ def _add_filters(act: Callable[..., int]) -> Callable[..., int]:
     ) -> int:
         request = Intervention(verb, operator_name(), parse_reason(reason))
         coordinator = options.load_with_existing_log()
-        asks = not (yes or options.json) and is_interactive()
         return _intervene_in_bulk(
-            coordinator, request, selection, dry_run=dry_run, as_json=options.json, asks=asks
+            coordinator, request, selection, dry_run=dry_run, as_json=options.json, asks=not yes
         )
 
     @functools.wraps(act)
@@ -232,7 +231,7 @@ def _add_filters(act: Callable[..., int]) -> Callable[..., int]:
     single, *others = inspect.signature(act).parameters.values()
     optional = typer.Argument(metavar="[ID]", help="The saga's id.", show_default=False)
     everything = typer.Option("--all", help="Act on every unfinished saga.")
-    yes = typer.Option("--yes", "-y", help="Do not ask before acting on several sagas.")
+    yes = typer.Option("--yes", "-y", help="Act on several sagas without asking, as a script must.")
     parameters = [
         single.replace(name="context", annotation=typer.Context),
         single.replace(annotation=Annotated[str | None, optional], default=None),

@@ -23,7 +23,6 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
 from syncpoint.coordinator.runtime.log_setup import emit
 from syncpoint.coordinator.runtime.scheduling import stop_tasks
-from syncpoint.saga.worker.extension import list_sagas_to_run
 
 from ..signals import STOP_SIGNALS, handle_stop_signals
 from .access.authenticator import Authenticator
@@ -149,7 +148,7 @@ async def _open_coordinator(coordinator: Coordinator, health: HealthMonitor) -> 
             health.unready_reason = ""
             if (recovery := coordinator._recovery) is not None:
                 recovery.always_sweeps = True
-            coordinator._require_engine().reporter.is_daemon = not list_sagas_to_run(coordinator)
+            coordinator._require_engine().reporter.is_daemon = True
             return
 
 

@@ -42,3 +42,9 @@ def list_sagas_to_run(coordinator: Coordinator) -> list[str]:
     """Return the names of the saga functions that a coordinator runs while it is open."""
     registries = [runtime.registry for runtime in list_runtimes(coordinator)]
     return [name for each in registries if each.runs_sagas for name in each.functions]
+
+
+def disable_sagas(coordinator: Coordinator) -> None:
+    """Leave an unopened coordinator's sagas and schedules to workers, like `Sagas(run=False)`."""
+    for runtime in list_runtimes(coordinator):
+        runtime.registry.runs_sagas = False

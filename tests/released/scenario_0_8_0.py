@@ -59,7 +59,9 @@ class Kitchen(Service):
 
     def finish(self, version: Path) -> None:
         """Retry the dead letter, handle another ticket, and check every meal and receipt."""
-        self.run_command(version, "consumers", "retry", self.group, "--all", "--reason", "in stock")
+        self.run_command(
+            version, "consumers", "retry", self.group, "--all", "-y", "--reason=in stock"
+        )
         asyncio.run(self._order("tea"))
         assert self.run(version, self.programs / "finish.py") == "done\n"
 

@@ -50,6 +50,7 @@ class Courier(Kitchen):
         # With `--app`, the command would run the handler itself.
         config = self.folder / "operator.toml"
         config.write_text(CONFIG.format(**self.variables))
-        command = "consumers", "retry", self.group, "--all", "--reason=in stock", "--config", config
+        options = "--all", "--yes", "--reason=in stock", "--config", config
+        command = "consumers", "retry", self.group, *options
         self.run(version, "-m", "syncpoint", *command, codes=(STILL_WAITING,))
         config.unlink()

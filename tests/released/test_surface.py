@@ -30,6 +30,8 @@ BREAKS = (
     "had own_tasks=False",
     "had undeclared_errors='compensate'",
     "had unenlisted_work='warn'",
+    " --no-sagas is gone",
+    '[serve] has no "lra_loopback"',
     " cron-step is gone",
     " context is gone",
     " enqueued-in-atomic is gone",

@@ -115,6 +115,6 @@ def test_every_command_gets_exactly_the_selecting_options_that_it_accepts() -> N
         set_invocation("shop:coordinator")
         for words, accepted in list_commands(typer.main.get_group(app)):
             added = {word for word in format_command(*words).split() if word.startswith("--")}
-            assert added == accepted & {"--app", "--no-sagas"}, words
+            assert added == accepted & {"--app"}, words
     finally:
         set_invocation()

@@ -144,15 +144,26 @@ def parse_request(raw: object, kind: type[Any]) -> Any:
 
 
 def check_filters(action: ActionEndpoint, raw: object) -> None:
-    """Raise a 400 problem for a blank filter, which looks like an omitted one after parsing.
+    """Raise a 400 problem for an empty filter, which looks like an omitted one after parsing.
 
-    A request with a `version` is exempt. It either confirms the targets of a dry run, or comes from
-    a generated client, which sends the schema's empty default for every unused field.
+    Generated clients send null for an unused field, so null is empty only if no filter has a value.
+    A confirmation is exempt, because it acts only on the targets of a dry run that was checked.
     """
-    if not isinstance(raw, dict) or "version" in raw:
+    if not isinstance(raw, dict) or (raw.get("version") and raw.get("dry_run") is False):
         return
+    filters = {name: raw[name] for name in sorted(action.filters) if name in raw}
+    if all(value is None for value in filters.values()):
+        filters = dict.fromkeys(filters, "")
     with _as_problem(400):
-        reject_blank_filters({name: raw.get(name) for name in sorted(action.filters)})
+        reject_blank_filters(filters)
+
+
+def drop_null_filters(action: ActionEndpoint, raw: object) -> object:
+    """Return a request's body without the filters that are null."""
+    if not isinstance(raw, dict):
+        return raw
+    unused = {name for name in action.filters if raw.get(name) is None}
+    return {name: value for name, value in raw.items() if name not in unused}
 
 
 def get_query_params(request: Request) -> dict[str, str]:

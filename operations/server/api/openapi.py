@@ -198,6 +198,10 @@ def _schemas() -> tuple[dict[type[Any], dict[str, Any]], dict[str, Any]]:
     types += [endpoint.response_type for endpoint in endpoints]
     types += [endpoint.request_type for endpoint in endpoints]
     generated, components = msgspec.json.schema_components(types, ref_template=REF_TEMPLATE)
+    for action in ACTION_ENDPOINTS:
+        for name in action.filters:
+            fields = components[action.request_type.__name__]["properties"]
+            fields[name] = _optional_schema(fields[name])
     published: dict[str, str] = {}
     for cls, reference in zip(types, generated, strict=True):
         if name := PUBLISHED_NAMES.get(cls):
@@ -209,6 +213,12 @@ def _schemas() -> tuple[dict[type[Any], dict[str, Any]], dict[str, Any]]:
     text = _REFERENCED_NAME.sub(lambda match: published.get(match[0], match[0]), text)
     references, schemas = msgspec.json.decode(text)
     return dict(zip(types, references, strict=True)), schemas
+
+
+def _optional_schema(field: dict[str, Any]) -> dict[str, Any]:
+    """Make null the default of a filter. Generated clients send defaults, and "" is rejected."""
+    value = {key: each for key, each in _non_null_schema(field).items() if key != "default"}
+    return {"anyOf": [value, {"type": "null"}], "default": None}
 
 
 def _operation(endpoint: QueryEndpoint | ActionEndpoint) -> dict[str, Any]:

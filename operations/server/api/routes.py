@@ -22,7 +22,14 @@ from ..access.authorization import route
 from ..access.paths import get_root_path
 from ..access.tokens import Role
 from ..errors import HTTPProblem
-from .dispatch import check_filters, event_stream_handler, parse_request, run_action, run_query
+from .dispatch import (
+    check_filters,
+    drop_null_filters,
+    event_stream_handler,
+    parse_request,
+    run_action,
+    run_query,
+)
 from .endpoints import ACTION_ENDPOINTS, QUERY_ENDPOINTS, ActionEndpoint, APIContext, QueryEndpoint
 from .openapi import build_openapi_document
 
@@ -75,7 +82,7 @@ def _json_action_handler(context: APIContext, action: ActionEndpoint) -> Callabl
     async def endpoint(request: Request) -> Response:
         body = parse_json_body(await request.body())
         check_filters(action, body)
-        params = parse_request(body, action.request_type)
+        params = parse_request(drop_null_filters(action, body), action.request_type)
         return _json_response(await run_action(context, action, request, params))
 
     return endpoint

@@ -20,7 +20,7 @@ from syncpoint._operations.server.access.tokens import Role
 from syncpoint.coordinator.model import id_floor
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from tests.integration.commands.running import ENVIRONMENT
-from tests.support.servers.daemon import DAEMON_TIMEOUT, Daemon, daemon
+from tests.support.servers.daemon import DAEMON_TIMEOUT, daemon
 from tests.support.waiting import until_blocking
 
 APP = ("--app", "shop:coordinator")
@@ -103,10 +103,6 @@ def park_order(shop: Path) -> str:
     return (shop / "worker.log").read_text()
 
 
-def list_announcements(server: Daemon) -> list[str]:
-    return [record["message"] for record in server.records() if "--no-sagas" in record["message"]]
-
-
 def test_printed_commands_work_with_app_and_leave_users_text_alone(shop: Path) -> None:
     resume = find_command(park_order(shop), "sagas resume")
     assert "--app MODULE:ATTRIBUTE" in run_in_shell("syncpoint list", shop, code=2)
@@ -153,20 +149,18 @@ def test_daemon_names_the_file_of_its_environment_variable(
     with daemon(shop) as server:
         server.wait_until_ready()
         page = server.get("/audit", server.token("ada", Role.ADMIN)).text
-        assert not list_announcements(server)
     run_in_shell(find_command(page, "audit verify"), shop.parent)
 
 
-def test_daemon_announces_the_sagas_that_it_runs(shop: Path) -> None:
-    with daemon(shop, *APP) as server:
-        assert server.wait_for(lambda: list_charging_processes(shop)) == [server.process.pid]
-        (announcement,) = list_announcements(server)
-    assert "runs the sagas place_order" in announcement
+@pytest.mark.parametrize("command", [("serve",), ("outbox", "relay", "events")])
+def test_removed_option_names_its_fix(command, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main([*command, *APP, "--no-sagas"]) == 2
+    assert "only workers run sagas: omit it" in capsys.readouterr().err
 
 
-def test_daemon_with_no_sagas_leaves_its_actions_to_workers(shop: Path) -> None:
+def test_daemon_leaves_sagas_and_its_actions_to_workers(shop: Path) -> None:
     park_order(shop)
-    with daemon(shop, *APP, "--no-sagas") as server:
+    with daemon(shop, *APP) as server:
         server.wait_until_ready()
         token = server.token("ada", Role.OPERATOR)
 
@@ -194,4 +188,3 @@ def test_daemon_with_no_sagas_leaves_its_actions_to_workers(shop: Path) -> None:
         with worker(shop) as pid:
             server.wait_for(lambda: len(list_charging_processes(shop)) == 2)
         assert list_charging_processes(shop) == [pid, pid]
-        assert not list_announcements(server)

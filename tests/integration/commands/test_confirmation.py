@@ -19,24 +19,10 @@ from tests.support.saga.journals import JournalFile, started
 from tests.support.waiting import until_blocking
 
 QUESTION = r"Cancel 1 of 1 matching sagas\? \[y/N\] "
-COUNTDOWN = "Proceeding in"
 CANCEL = "syncpoint sagas cancel --all --reason 'not needed'"
 
 PROGRAMS = {
-    # By default the countdown is too long to race with an answer.
-    "syncpoint": """
-from syncpoint._operations.cli import confirmation
-from syncpoint.coordinator.cli import main
-confirmation.COUNTDOWN_SECONDS = int(os.environ.get("COUNTDOWN", 3600))
-sys.exit(main())
-""",
-    "python-script": f"sys.exit(subprocess.call({shlex.split(CANCEL)}))",
-    # Like `uv run`.
-    "wrapper": "sys.exit(subprocess.call(sys.argv[1:]))",
-    # Like sudo, which makes its command a foreground job.
-    "job-wrapper": """
-sys.exit(subprocess.call(["bash", "-mc", '"$@"; exit $?', "bash", *sys.argv[1:]]))
-""",
+    "syncpoint": "from syncpoint.coordinator.cli import main; sys.exit(main())",
     # Like `ssh -t`, where the command leads the session of a new terminal.
     "remote": f"sys.exit(os.waitstatus_to_exitcode(pty.spawn({shlex.split(CANCEL)})))",
 }
@@ -84,7 +70,7 @@ def shell(tmp_path: Path) -> Iterator[Shell]:
             f"#!{sys.executable}\nimport os, pty, subprocess, sys\n{source}"
         )
         (programs / name).chmod(0o755)
-    (tmp_path / "script").write_text(f'"$@" {CANCEL}\nexit $?\n')
+    (tmp_path / "script").write_text(f"{CANCEL}\nexit $?\n")
     environment = os.environ | {
         "PATH": f"{programs}:{os.environ['PATH']}",
         "PS1": "status=$?>",
@@ -106,51 +92,40 @@ def shell(tmp_path: Path) -> Iterator[Shell]:
 
 
 @pytest.mark.parametrize(
-    ("wrappers", "keys", "outcome"),
+    ("command", "keys", "code"),
     [
-        ("", "y\n", (0, True)),
-        ("", "\n", (1, False)),
-        ("wrapper", "n\n", (1, False)),
-        ("job-wrapper wrapper", "y\n", (0, True)),
+        (CANCEL, "y\n", 0),
+        (CANCEL, "\n", 1),
+        (CANCEL, "\x04", 1),
+        (CANCEL, "\x03", 130),
+        (f"{CANCEL} --json", "n\n", 1),
+        (f"{CANCEL} >output", " Yes\n", 0),
+        ("sh script", "yn\n", 1),
+        ("remote", "y\n", 0),
     ],
 )
-def test_typed_command_waits_for_an_answer(shell: Shell, wrappers, keys, outcome) -> None:
-    shell.type(f"{wrappers} {CANCEL}\n")
-    shell.expect(QUESTION)
+def test_command_acts_only_after_yes(shell: Shell, command: str, keys: str, code: int) -> None:
+    shell.type(f"{command}\n")
+    shell.expect(f"{QUESTION}$")
     shell.type(keys)
-    assert shell.wait() == outcome
-    assert COUNTDOWN not in shell.output
+    assert shell.wait() == (code, code == 0)
+
+
+def test_script_takes_ended_input_as_no(shell: Shell) -> None:
+    shell.type("sh script\n\x04")
+    assert shell.wait() == (1, False)
 
 
 @pytest.mark.parametrize(
-    "script", ["sh script", "sh script wrapper", "sh script job-wrapper", "python-script", "remote"]
+    "command", [f"{CANCEL} </dev/null", f"yes | {CANCEL} --json", f"{CANCEL} 2>errors"]
 )
-def test_script_proceeds_after_the_countdown(shell: Shell, script: str) -> None:
-    shell.type(f"COUNTDOWN=1 {script}\n")
-    shell.expect(rf"{QUESTION}\s+{COUNTDOWN}  1 s")
-    assert shell.wait() == (0, True)
+def test_command_refuses_without_a_terminal(shell: Shell, command: str) -> None:
+    shell.type(f"{command}\n")
+    assert shell.wait() == (2, False)
 
 
-@pytest.mark.parametrize(
-    ("keys", "code"), [("n", 1), ("\n", 1), ("\x04", 1), ("yn", 1), ("\x03", 130), (" Yes\n", 0)]
-)
-def test_countdown_ends_at_an_answer(shell: Shell, keys: str, code: int) -> None:
-    shell.type("bash script\n")
-    shell.expect(COUNTDOWN)
-    shell.type(keys)
-    assert shell.wait() == (code, code == 0)
-    shell.type("stty -a\n")
-    assert shell.expect(r"-?icanon")[0] == "icanon"
-
-
-@pytest.mark.parametrize(("keys", "code"), [("n\n", 1), ("n", 1), ("\x04", 0)])
-def test_script_reads_an_early_answer_but_ignores_ended_input(shell: Shell, keys, code) -> None:
-    shell.type(f"COUNTDOWN=1 sh script\n{keys}")
-    assert shell.wait() == (code, code == 0)
-
-
-@pytest.mark.parametrize("suffix", ["--yes", "--json", "| cat", "</dev/null", "& wait $!"])
-def test_command_acts_without_asking(shell: Shell, suffix: str) -> None:
-    shell.type(f"{CANCEL} {suffix}\n")
-    assert shell.wait() == (0, True)
+@pytest.mark.parametrize(("option", "acts"), [("--yes", True), ("--dry-run", False)])
+def test_command_needs_no_terminal(shell: Shell, option: str, acts: bool) -> None:
+    shell.type(f"{CANCEL} {option} </dev/null\n")
+    assert shell.wait() == (0, acts)
     assert "[y/N]" not in shell.output

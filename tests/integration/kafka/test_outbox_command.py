@@ -282,29 +282,23 @@ async def close_books(due: datetime) -> None:
 """
 
 
-def test_outbox_relay_announces_its_sagas_or_leaves_them_to_workers(
+def test_outbox_relay_leaves_sagas_to_workers(
     database: str, broker: Brokers, topic: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     config = write_config(tmp_path, create_outbox_table(database), broker.bootstrap_servers)
     (tmp_path / "shop.py").write_text(RELAY_APP)
     relay = ["-m", "syncpoint", "outbox", "relay", "events", "--app", "shop:coordinator"]
-    for flags, runs_sagas in ((["--no-sagas"], False), ([], True)):
-        with subprocess.Popen(
-            [sys.executable, *relay, *flags], cwd=tmp_path, stderr=subprocess.PIPE, text=True
-        ) as process:
-            try:
-                assert process.stderr is not None
-                if runs_sagas:
-                    assert "runs the sagas close_books" in process.stderr.readline()
-                assert process.stderr.readline() == "syncpoint: relay of events is open\n"
-                if runs_sagas:
-                    until_blocking(lambda: has_schedule(config, capsys))
-                else:
-                    asyncio.run(send(Shop(database), topic))
-                    asyncio.run(until_published(database))
-                    assert not has_schedule(config, capsys)
-            finally:
-                process.terminate()
+    with subprocess.Popen(
+        [sys.executable, *relay], cwd=tmp_path, stderr=subprocess.PIPE, text=True
+    ) as process:
+        try:
+            assert process.stderr is not None
+            assert process.stderr.readline() == "syncpoint: relay of events is open\n"
+            asyncio.run(send(Shop(database), topic))
+            asyncio.run(until_published(database))
+            assert not has_schedule(config, capsys)
+        finally:
+            process.terminate()
 
 
 def has_schedule(config: Path, capsys: pytest.CaptureFixture[str]) -> bool:

@@ -12,6 +12,7 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
@@ -218,9 +219,11 @@ def test_command_acts_on_the_sagas_that_match(
     assert code == 0 and "4 of 4 sagas would be processed" in text
     code, text = run("sagas", "compensate", "--all", "--reason", "why")
     assert code == 4 and "Skipped 4 (is not parked" in text
+    code, text = run(*retry, "--all", "--json")
+    assert code == 2 and "Retry 4 of 4 matching sagas?" in text and "add --yes" in text
     assert list_affected(journals) == []
 
-    code, text = run(*retry, "--step", "price", "--error", "KeyError", "--json")
+    code, text = run(*retry, "--step", "price", "--error", "KeyError", "--json", "--yes")
     assert code == 0 and sorted(json.loads(text)["sagas"]) == list_affected(journals) == list("abc")
     entries = json.loads(run("audit", "list", "--json")[1])
     (entry,) = (item for item in entries if item["outcome"] == "3 of 3")
@@ -253,27 +256,48 @@ async def test_api_and_dashboard_reject_blank_filter(server: ServerHarness, blan
         request = {"reason": "why", name: blank}
         for response in (
             await client.post(f"/api/v1{path}", json=request),
+            await client.post(f"/api/v1{path}", json=request | {"version": ""}),
+            await client.post(f"/api/v1{path}", json=request | {"version": "x", "dry_run": True}),
+            await client.post(f"/api/v1{path}", json=request | {name: None}),
             await client.post(path, data=request),
+            await client.post(path, data=request | {"version": ""}),
         ):
             assert response.status_code == 400 and f"filter {name} is empty" in response.text
 
 
-async def test_generated_client_may_send_empty_defaults(
+def build_default_request(document: dict[str, Any], schema: str) -> dict[str, Any]:
+    """Return what a generated client sends if its caller gives only the reason."""
+    fields = document["components"]["schemas"][schema]["properties"]
+    return {name: field.get("default") for name, field in fields.items()} | {"reason": "why"}
+
+
+async def test_generated_client_selects_nothing_with_its_defaults(server: ServerHarness) -> None:
+    surface = json.loads((Path(__file__).parents[2] / "released/0.9.0/surface.json").read_bytes())
+    client = server.client(server.token(Role.RESOLVER))
+    for document in (surface["daemon"]["api"], (await client.get("/api/v1/openapi.json")).json()):
+        for path, schema in (("transactions/abort", "AskMany"), ("sagas/cancel", "AskManySagas")):
+            request = build_default_request(document, schema)
+            response = await client.post(f"/api/v1/{path}", json=request)
+            assert response.status_code == 400 and "or omit it" in response.text
+
+
+async def test_generated_client_may_send_null_for_unused_filters(
     server: ServerHarness, journals: JournalFile
 ) -> None:
-    surface = json.loads((Path(__file__).parents[2] / "released/0.9.0/surface.json").read_bytes())
-    schemas = surface["daemon"]["api"]["components"]["schemas"]
     client = server.client(server.token(Role.RESOLVER))
-    for path, schema in (("transactions/abort", "AskMany"), ("sagas/cancel", "AskManySagas")):
-        fields = schemas[schema]["properties"]
-        request = {name: field.get("default") for name, field in fields.items()} | {"reason": "why"}
+    document = (await client.get("/api/v1/openapi.json")).json()
+    for path, schema, chosen in (
+        ("transactions/abort", "AskMany", {"older_than": 60}),
+        ("sagas/cancel", "AskManySagas", {"error": "KeyError"}),
+    ):
+        request = build_default_request(document, schema) | chosen
         preview = await client.post(f"/api/v1/{path}", json=request)
         assert preview.status_code == 200, preview.text
         request["dry_run"] = False
         assert (await client.post(f"/api/v1/{path}", json=request)).is_client_error
         request["version"] = preview.json()["version"]
         assert (await client.post(f"/api/v1/{path}", json=request)).status_code == 200
-    assert await asyncio.to_thread(list_affected, journals) == list(ERRORS)
+    assert await asyncio.to_thread(list_affected, journals) == list("abc")
 
 
 async def test_dashboard_form_omits_unused_filters(server: ServerHarness) -> None:
@@ -288,13 +312,7 @@ async def test_dashboard_form_omits_unused_filters(server: ServerHarness) -> Non
     [((), b"\n", ""), ((), b"y\n", "abc"), (("--yes",), b"", "abc")],
 )
 def test_command_asks_on_a_terminal(journals: JournalFile, options, answer, affected) -> None:
-    program = (
-        "from syncpoint._operations.cli import confirmation\n"
-        "from syncpoint.coordinator.cli import main\n"
-        "confirmation.COUNTDOWN_SECONDS = 3600\n"  # too long to race with the answer
-        "raise SystemExit(main())"
-    )
-    command = [sys.executable, "-c", program, "sagas", "cancel", "--error", "KeyError"]
+    command = [sys.executable, "-m", "syncpoint", "sagas", "cancel", "--error", "KeyError"]
     command += ["--reason", "why", "--config", str(journals.config), *options]
     terminal, child = pty.openpty()
     environment = os.environ | {"TERM": "dumb"}  # progress bars would fill the terminal's buffer

@@ -69,7 +69,8 @@ def _resume_sagas(stage: SoakEnvironment, error: str) -> Resumption:
     ]
     lines += [f"{name} = {value}" for name, value in SETTINGS.items()]
     (stage.folder / "syncpoint.toml").write_text("\n".join(lines))
-    command = ["syncpoint", "sagas", "resume", "--error", error, "--reason", "migrated", "--json"]
+    options = ["--error", error, "--reason", "migrated", "--json", "--yes"]
+    command = ["syncpoint", "sagas", "resume", *options]
     result = subprocess.run(
         [sys.executable, "-m", *command, "--config", "syncpoint.toml"],
         cwd=stage.folder,

@@ -29,6 +29,7 @@ class ConsumerCommands:
         self.output = self.errors = ""
         self._capsys = capsys
         self._monkeypatch = monkeypatch
+        self.answer_with(lambda question: True)
 
     async def run(self, *arguments: object, app: ConsumingService | None = None) -> int:
         """Run any command. The default application declares `ConsumingService.handle`."""
@@ -60,7 +61,6 @@ class ConsumerCommands:
 
     def answer_with(self, answer: Callable[[str], bool]) -> None:
         """Act as a terminal, on which `answer` gets each question."""
-        self._monkeypatch.setattr(consumers, "is_interactive", lambda: True)
         self._monkeypatch.setattr(consumers, "confirm", answer)
 
 

@@ -16,6 +16,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.pool import NullPool
 
 from syncpoint import Sagas
+from syncpoint._operations.cli.confirmation import confirm
 from syncpoint.kafka import Kafka, PositionLost
 from syncpoint.participants.kafka.client.requests import KafkaRequest
 from syncpoint.participants.kafka.client.schemas import INT16, INT32, TEXT, define_message
@@ -335,6 +336,8 @@ async def test_change_applies_only_to_its_confirmed_preview(orders, shell, verb)
     assert await shell.change(verb, "--all", "--dry-run") == 0
     assert shell.output.endswith(f"of group {orders.group}, from {orders.topic}, with KeyError.\n")
     assert await shell.read_audit() == []
+    shell.answer_with(confirm)  # there is no terminal
+    assert await shell.change(verb, "--all", "--json") == 2 and "add --yes" in shell.errors
     shell.answer_with(lambda question: False)
     assert await shell.change(verb, "--all") == 1
     shell.answer_with(add_more_and_agree)

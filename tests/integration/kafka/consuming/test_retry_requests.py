@@ -183,7 +183,9 @@ async def test_command_without_app_reports_each_result(orders, service, polls, r
             raise ValueError
 
     async def retry(*more):
-        code, told = await run_without_app("consumers", "retry", orders.group, *more, "--reason=x")
+        code, told = await run_without_app(
+            "consumers", "retry", orders.group, *more, "--reason=x", "--yes"
+        )
         return code, [told[key] for key in ("done", "failed", "waiting")], told["told"]
 
     add_dead_letters(orders, [1, 2, 3])
