@@ -9,7 +9,6 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections.abc import Sequence
-from ipaddress import ip_address
 from urllib.parse import SplitResult, unquote_to_bytes, urlsplit
 
 from syncpoint.coordinator.errors import ConfigurationError
@@ -25,16 +24,15 @@ _UNICODE_ESCAPE = re.compile(r"%u([0-9a-f]{4})", re.IGNORECASE)
 
 
 class CallbackAllowlist:
-    """Allow list of callback URLs: those below one of the prefixes, and loopback if enabled.
+    """Allow list of callback URLs: those below one of the prefixes.
 
     Raises `ConfigurationError` for an invalid prefix.
 
     Without this list, any client could make the daemon call any URL.
     """
 
-    def __init__(self, prefixes: Sequence[str] = (), *, loopback: bool = True) -> None:
+    def __init__(self, prefixes: Sequence[str] = ()) -> None:
         self._prefixes = [_parse_prefix(prefix) for prefix in prefixes]
-        self._loopback = loopback
 
     def rejection_reason(self, url: str) -> str:
         """Return why a URL may not be called and how to allow it, or an empty string if it may."""
@@ -42,8 +40,6 @@ class CallbackAllowlist:
             parsed = _parse_url(url)
         except ValueError as error:
             return f"{without_query(url):.200} is not a valid callback URL: {error}"
-        if self._loopback and _is_loopback(parsed.hostname or ""):
-            return ""
         if any(_is_under_prefix(parsed, prefix) for prefix in self._prefixes):
             return ""
         origin = f"{parsed.scheme}://{parsed.netloc}/"
@@ -106,12 +102,3 @@ def _is_under_prefix(url: SplitResult, prefix: SplitResult) -> bool:
 
 def _port(url: SplitResult) -> int:
     return _DEFAULT_PORTS[url.scheme] if url.port is None else url.port
-
-
-def _is_loopback(host: str) -> bool:
-    if host == "localhost":
-        return True
-    try:
-        return ip_address(host).is_loopback
-    except ValueError:
-        return False

@@ -24,6 +24,7 @@ sweep_interval = 0.2
 
 [serve]
 open_lra = true
+lra_callbacks = ["http://127.0.0.1:{port}/"]
 """
 
 FINAL = {
@@ -93,10 +94,10 @@ def serve_participants() -> Iterator[Participants]:
 class Daemon(Process):
     """`syncpoint serve` of an installed version, as an LRA coordinator."""
 
-    def __init__(self, version: Path, folder: Path, log: str) -> None:
+    def __init__(self, version: Path, folder: Path, log: str, participants: Participants) -> None:
         config = folder / "lra.toml"
         if not config.exists():
-            config.write_text(CONFIG.format(log=log))
+            config.write_text(CONFIG.format(log=log, port=participants.server_port))
         arguments = ("serve", "--config", config, "--port", "0", "--log-format", "json")
         super().__init__(version, "-m", "syncpoint", *arguments, cwd=folder, variables={})
         self._url = ""

@@ -95,7 +95,7 @@ def waits_for(process: Process, saga: str, text: str) -> list[str]:
 def check_takeover(depot: Depot, *, writer: Path, finisher: Path) -> None:
     """Kill processes of the version `writer` halfway, and have `finisher` finish their work."""
     with serve_participants() as participants:
-        with Daemon(writer, depot.folder, depot.log) as daemon:
+        with Daemon(writer, depot.folder, depot.log, participants) as daemon:
             actions = leave_actions(daemon, participants)
         participants.unavailable.clear()
         depot.crash(writer)
@@ -106,7 +106,7 @@ def check_takeover(depot: Depot, *, writer: Path, finisher: Path) -> None:
 
         with depot.start(finisher) as process:
             # The daemon's death also makes the process scan for sagas again, without a long pause.
-            with Daemon(finisher, depot.folder, depot.log) as daemon:
+            with Daemon(finisher, depot.folder, depot.log, participants) as daemon:
                 finish_actions(daemon, participants, actions)
             finish_work(depot, process, tokens)
 

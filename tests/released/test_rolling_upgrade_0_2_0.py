@@ -76,8 +76,8 @@ def test_running_daemons_share_an_lra(
 ) -> None:
     with (
         serve_participants() as participants,
-        Daemon(v0_9_0, tmp_path, log_url) as old,
-        Daemon(present, tmp_path, log_url) as new,
+        Daemon(v0_9_0, tmp_path, log_url, participants) as old,
+        Daemon(present, tmp_path, log_url, participants) as new,
     ):
         for name, starter, closer in (("old", old, new), ("new", new, old)):
             lra = starter.request("POST", "start").text

@@ -78,14 +78,6 @@ def check_serve_config(config: ServerConfig) -> Iterator[Finding]:
             "let only your services reach /lra-coordinator, or give them tokens and remove "
             "`open_lra`",
         )
-    if config.open_lra and config.lra_loopback:
-        yield Finding(
-            "lra_loopback",
-            Level.NOTE,
-            "with `open_lra`, clients without a token can make the daemon send requests to any "
-            "loopback port of this machine",
-            "set `lra_loopback = false`, and list local participants in `lra_callbacks`",
-        )
     if config.oidc:
         public = urlsplit(config.oidc.redirect_url).netloc
         authorities = filter(None, map(normalize_authority, config.hosts))

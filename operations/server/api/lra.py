@@ -58,7 +58,7 @@ class LRACoordinatorAPI:
     """The LRA coordinator endpoints of a daemon. `manager` is None until the log is open.
 
     `url` is the public base URL, if it differs from the request's. With `is_open`, clients need no
-    token. `callbacks`, `loopback` and `ca` are the `lra_` settings of `[serve]`. `proxied_hosts`
+    token. `callbacks` and `ca` are the `lra_` settings of `[serve]`. `proxied_hosts`
     are the host names under which a proxy exposes the daemon.
     """
 
@@ -69,11 +69,10 @@ class LRACoordinatorAPI:
         callbacks: Sequence[str] = (),
         url: str = "",
         is_open: bool = False,
-        loopback: bool = True,
         ca: str = "",
         proxied_hosts: Collection[str] = (),
     ) -> None:
-        self.allowlist = CallbackAllowlist(callbacks, loopback=loopback)
+        self.allowlist = CallbackAllowlist(callbacks)
         self.manager: LRAManager | None = None
         self.is_open = is_open
         self._audit = audit

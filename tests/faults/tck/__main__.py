@@ -37,6 +37,8 @@ CACHE = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "syncpo
 
 LOG = CACHE / "wildfly/tck.log"
 """The full output of the last run."""
+WILDFLY_URLS = ("http://localhost:8380/", "http://127.0.0.1:8380/")
+"""The participants of the suite, at the default port plus the offset in arquillian.xml."""
 
 
 class OrdersService:
@@ -80,8 +82,8 @@ async def run(tests: str, kill_every: float) -> int:
     with tempfile.TemporaryDirectory(prefix="syncpoint-tck-") as temporary:
         directory, service = Path(temporary), OrdersService()
         async with (
-            replicas(directory, 2, kill_every=kill_every) as daemons,
             serving(service) as url,
+            replicas(directory, 2, [url, *WILDFLY_URLS], kill_every=kill_every) as daemons,
         ):
             service.begin(daemons.url, url)
             command = [

@@ -9,12 +9,13 @@ import tempfile
 import traceback
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from itertools import product
 from pathlib import Path
 
 import httpx
 
 from syncpoint.coordinator.embedded.process import free_ports
-from tests.support.operations.lra.replicas import CONFIGURATION, Replica
+from tests.support.operations.lra.replicas import Replica, write_configuration
 from tests.support.waiting import until
 
 HERE = Path(__file__).parent
@@ -132,11 +133,13 @@ def build(client: str, directory: Path) -> Path:
 @asynccontextmanager
 async def running(client: str, target: Path, folder: Path) -> AsyncIterator[Service]:
     """Run a daemon and the client's service until the end of the block."""
-    (folder / "syncpoint.toml").write_text(CONFIGURATION)
+    port, callbacks = free_ports(2)
+    origins = product(("127.0.0.1", "localhost"), (port, callbacks))
+    write_configuration(folder, [f"http://{host}:{number}/" for host, number in origins])
     daemon, java = Replica(folder, 0), None
     try:
         await daemon.start()
-        coordinator, (port, callbacks) = f"{daemon.url}/lra-coordinator", free_ports(2)
+        coordinator = f"{daemon.url}/lra-coordinator"
         path, arguments = {
             "camel": ("", [
                 f"-Dport={port}", f"-Dcallbacks={callbacks}", f"-Dcoordinator={coordinator}",

@@ -130,7 +130,7 @@ async def run(directory: Path, actions: int, kills: int, seed: int) -> list[str]
     participants = [Participant(directory, name) for name in ("orders", "stock", "payments")]
     await asyncio.gather(*(participant.start() for participant in participants))
     try:
-        async with replicas(directory, 2) as daemons:
+        async with replicas(directory, 2, [each.url for each in participants]) as daemons:
             load, started = Load(daemons, participants, actions), time.monotonic()
             working = asyncio.create_task(load.run())
             for number in range(1, kills + 1):

@@ -262,7 +262,7 @@ async def test_lra_configuration_allows_only_listed_callbacks(tmp_path: Path) ->
     write_config(tmp_path, read_example("guides/lra.md", "toml", "open_lra"))
     serve = load_serve(tmp_path / "syncpoint.toml")
     async with lra_coordinator(
-        tmp_path, is_open=serve.open_lra, callbacks=serve.lra_callbacks, loopback=serve.lra_loopback
+        tmp_path, is_open=serve.open_lra, callbacks=serve.lra_callbacks
     ) as daemon:
         assert await daemon.status(await daemon.begin()) == "Active"
         assert not daemon.interface.allowlist.rejection_reason("http://stock:8080/cancel")

@@ -27,10 +27,9 @@ from syncpoint._operations.lra.model import (
     ParticipantJoined,
     ParticipantResponded,
 )
-from syncpoint._operations.server.access.check import check_serve_config
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint._operations.server.daemon import DaemonHTTPServer
-from syncpoint.coordinator.config import ServerConfig
+from syncpoint.coordinator.config import load_serve
 from syncpoint.participants.lra.client import create_tls_context
 from syncpoint.participants.lra.protocol import Links, ParticipantStatus
 from tests.support.coordinator.encryption import OLD_KEY, aes_codec
@@ -123,19 +122,35 @@ async def test_link_queries_are_hidden_from_readers_and_logs(
     assert records and "DE99" not in str(records)
 
 
-async def test_loopback_setting_rejects_joins(tmp_path: Path, shop: MockParticipants) -> None:
-    async with lra_coordinator(tmp_path, loopback=False, callbacks=[f"{shop.url}/stock"]) as lras:
+async def test_unlisted_local_participant_cannot_join(
+    tmp_path: Path, shop: MockParticipants
+) -> None:
+    async with lra_coordinator(tmp_path, callbacks=[f"{shop.url}/stock"]) as lras:
         lra = await lras.begin()
         assert (await lras.join(lra, shop.link("stock"))).status_code == 200
         assert (await lras.join(lra, shop.link("admin"))).status_code == 403
 
 
-def test_check_warns_of_open_lra_with_loopback_callbacks() -> None:
-    assert [finding.subject for finding in check_serve_config(ServerConfig(open_lra=True))] == [
-        "lra_loopback"
-    ]
-    assert not list(check_serve_config(ServerConfig(open_lra=True, lra_loopback=False)))
-    assert not list(check_serve_config(ServerConfig()))
+async def test_action_waits_until_its_participant_is_listed(
+    tmp_path: Path, shop: MockParticipants, caplog: pytest.LogCaptureFixture
+) -> None:
+    log = f"sqlite:///{tmp_path}/log.db"
+    async with lra_coordinator(tmp_path, log, callbacks=[shop.url]) as lras:
+        lra = await lras.begin()
+        await lras.join(lra, shop.link("stock", "compensate"))
+    async with lra_coordinator(tmp_path, log, callbacks=[]) as lras:
+        assert await lras.cancel(lra) == "Cancelling"
+        await until(lambda: f"add '{shop.url}/' to `lra_callbacks`" in caplog.text)
+    assert not shop.calls
+    async with lra_coordinator(tmp_path, log, callbacks=[shop.url]):
+        await until(lambda: shop.call_names == ["stock compensate"])
+
+
+def test_removed_loopback_setting_names_its_fix(tmp_path: Path) -> None:
+    config = tmp_path / "syncpoint.toml"
+    config.write_text('cluster = "shop"\nlog = "memory:"\n[serve]\nlra_loopback = true\n')
+    with pytest.raises(ConfigurationError, match=r"remove it, and list .* in `lra_callbacks`"):
+        load_serve(config)
 
 
 @pytest.mark.parametrize("trust", ["setting", "system", "none"])
@@ -189,7 +204,7 @@ async def test_forbidden_location_repeats_the_callback(
     tmp_path: Path, shop: MockParticipants, *, is_stored: bool
 ) -> None:
     shop.answers["stock compensate"] = [(202, "/admin/status"), (200, "")]
-    async with lra_coordinator(tmp_path, loopback=False, callbacks=[f"{shop.url}/stock"]) as lras:
+    async with lra_coordinator(tmp_path, callbacks=[f"{shop.url}/stock"]) as lras:
         lra = await lras.begin()
         await lras.join(lra, shop.link("stock", "compensate"))
         if is_stored:  # as 0.2.0 recorded it

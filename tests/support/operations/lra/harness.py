@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import defaultdict
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -13,6 +14,7 @@ import httpx
 import msgspec
 
 from syncpoint import Coordinator, Settings
+from syncpoint._operations.lra.allowlist import CallbackAllowlist
 from syncpoint._operations.lra.manager import LRAManager
 from syncpoint._operations.server.access.authenticator import Authenticator
 from syncpoint._operations.server.access.state_dir import StateDirectory
@@ -83,6 +85,14 @@ class MockParticipants:
         await send({"type": "http.response.body", "body": text.encode()})
 
 
+class AnyPortAllowlist(CallbackAllowlist):
+    """Lists every port of 127.0.0.1, since tests start participants after their coordinator."""
+
+    def rejection_reason(self, url: str) -> str:
+        prefixes = re.findall(r"^https?://127\.0\.0\.1(?::\d+)?/", url)
+        return CallbackAllowlist(prefixes).rejection_reason(url)
+
+
 class LRATestClient(httpx.AsyncClient):
     """An HTTP client of one in-process coordinator. `keeper` is that coordinator's manager."""
 
@@ -97,6 +107,8 @@ class LRATestClient(httpx.AsyncClient):
         self.interface = LRACoordinatorAPI(
             access.audit, proxied_hosts=authenticator.hosts, **options
         )
+        if "callbacks" not in options:
+            self.interface.allowlist = AnyPortAllowlist()
         context = APIContext(self.coordinator, HealthMonitor(self.coordinator), access.audit)
         self.access = access
         self.app = create_app(context, authenticator, self.interface)

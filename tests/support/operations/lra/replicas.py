@@ -6,7 +6,7 @@ import asyncio
 import signal
 import sys
 from asyncio.subprocess import Process
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -22,7 +22,13 @@ log = "sqlite:///log.db"
 
 [serve]
 open_lra = true
+lra_callbacks = {callbacks}
 """
+
+
+def write_configuration(directory: Path, callbacks: Sequence[str]) -> None:
+    """Write the syncpoint.toml of daemons that call the participants at these URLs."""
+    (directory / "syncpoint.toml").write_text(CONFIGURATION.format(callbacks=list(callbacks)))
 
 
 class Replica:
@@ -68,8 +74,8 @@ class Replica:
 class Replicas:
     """The failover proxy and its daemons. `kills` counts the active daemons that were killed."""
 
-    def __init__(self, directory: Path, count: int) -> None:
-        (directory / "syncpoint.toml").write_text(CONFIGURATION)
+    def __init__(self, directory: Path, count: int, callbacks: Sequence[str]) -> None:
+        write_configuration(directory, callbacks)
         self.url = ""
         self.kills = 0
         self._replicas = [Replica(directory, number) for number in range(count)]
@@ -132,9 +138,11 @@ class Replicas:
 
 
 @asynccontextmanager
-async def replicas(folder: Path, count: int, *, kill_every: float = 0) -> AsyncIterator[Replicas]:
+async def replicas(
+    folder: Path, count: int, callbacks: Sequence[str], *, kill_every: float = 0
+) -> AsyncIterator[Replicas]:
     """Run `count` daemons, and kill one every `kill_every` seconds if that is set."""
-    group = Replicas(folder, count)
+    group = Replicas(folder, count, callbacks)
     killing: asyncio.Task[None] | None = None
     try:
         await asyncio.gather(*(replica.start() for replica in group._replicas))

@@ -260,8 +260,8 @@ ALLOWED = CallbackAllowlist(["http://orders:8080/api", "https://stock.example/"]
 @pytest.mark.parametrize(
     ("url", "may"),
     [
-        *((f"http://{host}/x", True) for host in ("localhost:1", "127.0.0.1", "127.9.9.9")),
-        ("http://[::1]:8/x", True),
+        *((f"http://{host}/x", False) for host in ("localhost:1", "127.0.0.1", "127.9.9.9")),
+        ("http://[::1]:8/x", False),
         ("http://orders:8080/api/undo", True),
         ("http://ORDERS:8080/api", True),
         ("https://stock.example:443/undo?a=b", True),
@@ -295,8 +295,8 @@ def test_allowlist_checks_callback_urls(url: str, *, may: bool) -> None:
     assert (ALLOWED.rejection_reason(url) == "") is may
 
 
-def test_loopback_callbacks_can_be_forbidden_except_for_listed_prefixes() -> None:
-    allowed = CallbackAllowlist(["http://127.0.0.1:8080/"], loopback=False)
+def test_loopback_callbacks_are_forbidden_except_for_listed_prefixes() -> None:
+    allowed = CallbackAllowlist(["http://127.0.0.1:8080/"])
     assert not allowed.rejection_reason("http://127.0.0.1:8080/undo")
     for host in ("127.0.0.1:8081", "localhost:8080", "[::1]:8080", "127.1:8080", "0.0.0.0:8080"):
         assert "lra_callbacks" in allowed.rejection_reason(f"http://{host}/undo")
