@@ -40,6 +40,7 @@ class Courier(Kitchen):
 
     def finish(self, version: Path) -> None:
         """Run a member and a relay, and check every meal and receipt."""
+        self.run_command(version, "outbox", "create", "events")  # the upgrade adds the trigger
         assert self.run(version, self.programs / "finish.py") == "done\n"
 
     def load_database(self) -> None:

@@ -16,7 +16,7 @@ from syncpoint.postgres import PostgreSQL
 
 # The example's functions use these globals.
 stock.stock = PostgreSQL("stock", os.environ["DATABASE_URL"])
-stock.events = Kafka("events", os.environ["KAFKA_SERVERS"])
+stock.events = Kafka("events", os.environ["KAFKA_SERVERS"], mode="prepared")
 coordinator = Coordinator(
     os.environ["SYNCPOINT_LOG"], cluster="shop", participants=[stock.stock, stock.events]
 )

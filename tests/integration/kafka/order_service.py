@@ -59,9 +59,8 @@ class OrderService:
     def __init__(self, database, *, ordered, engine=None, log="memory:", others=()):
         self.database = database
         self.engine = engine
-        self.events = Kafka(
-            "events", CLOSED_ADDRESS, mode="outbox", outbox=database, ordered=ordered
-        )
+        options = {} if ordered else {"ordered": False}
+        self.events = Kafka("events", CLOSED_ADDRESS, outbox=database, **options)
         self.coordinator = Coordinator(
             log,
             cluster="shop",

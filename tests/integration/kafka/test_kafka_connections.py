@@ -62,7 +62,7 @@ async def test_transaction_commits_while_connection_is_throttled(
     broker: Brokers, topic: str
 ) -> None:
     """The broker reads nothing for minutes from the connection that exceeded the quota."""
-    events = Kafka(NAME, broker.bootstrap_servers, request_timeout=5 * PATIENCE)
+    events = Kafka(NAME, broker.bootstrap_servers, mode="prepared", request_timeout=5 * PATIENCE)
     coordinator = Coordinator("memory:", cluster="shop", participants=[events])
     count = 0
     async with quota(broker, 100.0), coordinator:
@@ -89,7 +89,7 @@ async def test_transaction_commits_while_connection_is_throttled(
 
 async def test_deadline_during_throttling_names_quota(broker: Brokers, topic: str) -> None:
     """The throttle time is below the request timeout, so the records are in flight."""
-    events = Kafka(NAME, broker.bootstrap_servers, request_timeout=600)
+    events = Kafka(NAME, broker.bootstrap_servers, mode="prepared", request_timeout=600)
     coordinator = Coordinator("memory:", cluster="shop", participants=[events])
     async with quota(broker, 5000.0), coordinator:
         cluster = await events.cluster()

@@ -67,7 +67,7 @@ def test_outbox_create_is_idempotent_and_needs_no_broker(
     assert outbox(config, "create", "events") == 0
     assert outbox(config, "create", "events") == 0
     created, again = capsys.readouterr().out.splitlines()
-    assert created == f"Created table {TABLE} in ledger."
+    assert created == f"Created or updated table {TABLE} in ledger."
     assert again == f"Already exists: table {TABLE} in ledger."
     asyncio.run(send(Shop(database), "t"))
     assert len(rows(database)) == len(SENT)
@@ -174,7 +174,7 @@ async def test_due_work_names_awaited_commit(database, second_database, tmp_path
 
 
 def test_due_work_names_earlier_writer(database, tmp_path, capsys):
-    config = write_config(tmp_path, create_outbox_table(database, ordered=True))
+    config = write_config(tmp_path, create_outbox_table(database))
     create_log(config)
     insert = f"INSERT INTO {TABLE} (participant, topic, ordered) VALUES ('events', 'a', true)"
     query(database, f"BEGIN; {insert}; PREPARE TRANSACTION 'slow'")
@@ -184,7 +184,7 @@ def test_due_work_names_earlier_writer(database, tmp_path, capsys):
 
 
 def test_outbox_status_names_earlier_writer_without_log(database, tmp_path, capsys):
-    config = write_config(tmp_path, create_outbox_table(database, ordered=True))
+    config = write_config(tmp_path, create_outbox_table(database))
     (tmp_path / "log.db").write_text("not a database")
     insert = f"INSERT INTO {TABLE} (participant, topic, ordered) VALUES ('events', 'a', true)"
     query(database, f"BEGIN; {insert}; PREPARE TRANSACTION 'slow'")

@@ -83,7 +83,7 @@ def test_mistyped_participant_option_gets_suggestion(
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_participant_without_address_is_rejected(tmp_path: Path, kind: str) -> None:
-    (needed,) = KINDS[kind][1]
+    needed = next(iter(KINDS[kind][1]))
     message = load_error(write(tmp_path, "[participants.trial]", f"kind = {kind!r}"))
     assert f": participants.trial.{needed} is missing: write {needed} = " in message
 

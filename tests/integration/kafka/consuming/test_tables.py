@@ -9,11 +9,14 @@ import pytest
 from syncpoint import ConfigurationError, Coordinator, Settings
 from syncpoint._operations.admin.rollback import find_blockers
 from syncpoint.coordinator.participant import Level
-from syncpoint.participants.kafka.outbox.table import CREATE
+from syncpoint.kafka import Relay
+from syncpoint.participants.kafka.outbox.table import CREATE, ORDERED_DEFINITION
 from syncpoint.postgres import PostgreSQL
 from syncpoint.schema import schema_statements
 from tests.support.coordinator.restricted_role import RestrictedDatabase, list_tables, run_psql
 from tests.support.participants.kafka.consuming import ConsumedTopic, ConsumingService
+from tests.support.participants.kafka.direct import insert_rows
+from tests.support.participants.kafka.outbox import check_exactly_once, create_outbox_table
 from tests.support.servers.postgres import query
 
 OLD_TABLES = {"public.syncpoint_outbox"}
@@ -30,7 +33,8 @@ def app(stock_server, tmp_path):
     """A role without CREATE, which may use the outbox table."""
     app = RestrictedDatabase(stock_server.start(), tmp_path)
     app.configure(log="memory:")
-    query(app.admin_url, f"{CREATE}; GRANT ALL ON syncpoint_outbox TO {app.role}")
+    query(app.admin_url, ORDERED_DEFINITION.create_sql)
+    query(app.admin_url, f"GRANT ALL ON syncpoint_outbox TO {app.role}")
     query(app.admin_url, f"GRANT USAGE ON SCHEMA public TO {app.role}")
     return app
 
@@ -79,6 +83,8 @@ def test_tables_are_created_in_the_schema_of_a_shared_outbox(app):
 def test_old_outbox_is_published_without_the_tables(app, broker, topic, tmp_path, capsys):
     app.configure(log=f"sqlite:///{tmp_path}/log.db", brokers=broker.bootstrap_servers)
     migrate(app, app.url)
+    query(app.admin_url, f"DROP TABLE syncpoint_outbox; {CREATE}")
+    query(app.admin_url, f"GRANT ALL ON syncpoint_outbox TO {app.role}")
     query(
         app.url, f"INSERT INTO syncpoint_outbox (participant, topic) VALUES ('events', '{topic}')"
     )
@@ -129,6 +135,25 @@ async def test_check_and_consumer_lead_a_restricted_role_to_the_tables(app, brok
     async with service, service.running(reject_first, attempts=1):
         await orders.expect([2])
     assert orders.query("SELECT value FROM syncpoint_dead_letter") == [(b"1",)]
+
+
+async def test_outbox_without_trigger_drains_while_send_and_check_name_the_migration(
+    orders, broker, topic
+):
+    create_outbox_table(orders.url, ordered=False)
+    insert_rows(orders.url, topic, [1, 2])
+    await orders.produce([1])
+    async with ConsumingService(orders) as service, service.running():
+        await orders.expect([1])
+        assert await Relay(service.coordinator, service.events).once() == 2
+        findings = await service.events.check(None, Settings())
+        (finding,) = (each for each in findings if each.subject == "outbox trigger")
+        assert finding.level is Level.MUST_CHANGE and "syncpoint outbox create" in finding.fix
+        with pytest.raises(ConfigurationError) as raised:
+            async with service.coordinator.transaction():
+                await service.events.send(topic, b"3", key=b"key")
+        assert finding.fix in str(raised.value)
+    await check_exactly_once(broker.bootstrap_servers, topic, [("key", 1), ("key", 2)])
 
 
 async def test_group_blocks_a_rollback_while_it_has_positions(orders, service):

@@ -178,7 +178,7 @@ class KafkaHarness:
         return Kafka("events", self.servers, mode="prepared", max_request_size=2 * OVERSIZED_BYTES)
 
     def other_participant(self) -> Kafka:
-        return Kafka("events", self.start_other_cluster())
+        return Kafka("events", self.start_other_cluster(), mode="prepared")
 
     async def snapshot(self) -> object:
         admin = AIOKafkaAdminClient(bootstrap_servers=self.servers)
