@@ -64,6 +64,15 @@ def get_task_context(task: asyncio.Task[Any]) -> Context:
     return next(each for each in referents if isinstance(each, Context))
 
 
+def mark_coroutine_function(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Make mocks treat a plain function that returns a coroutine as an `async def`."""
+    if hasattr(inspect, "markcoroutinefunction"):
+        inspect.markcoroutinefunction(function)
+    else:  # Python 3.11
+        vars(function)["_is_coroutine"] = getattr(asyncio.coroutines, "_is_coroutine", None)
+    return function
+
+
 def verify() -> None:
     """Raise `ConfigurationError` if this Python lacks a private name that sagas need."""
     owners = {

@@ -20,7 +20,15 @@ from typing import Any, cast
 from weakref import ref
 
 import sqlalchemy
-from sqlalchemy import Connection, Dialect, Engine, NestedTransaction, Pool, QueuePool
+from sqlalchemy import (
+    ClauseElement,
+    Connection,
+    Dialect,
+    Engine,
+    NestedTransaction,
+    Pool,
+    QueuePool,
+)
 from sqlalchemy.engine.default import DefaultDialect
 from sqlalchemy.engine.interfaces import ExecutionContext
 from sqlalchemy.orm import InstanceState, Mapper, Session, SessionTransaction
@@ -207,6 +215,15 @@ def is_committed(transaction: SessionTransaction) -> bool:
 def is_flushing(session: Session) -> bool:
     """Return True during a flush."""
     return session._flushing
+
+
+def get_write_bind(session: Session, clause: ClauseElement) -> Engine | Connection:
+    """Return the bind of a write. The routing session in SQLAlchemy's manual tests `_flushing`."""
+    was_flushing, session._flushing = session._flushing, True
+    try:
+        return session.get_bind(None, clause=clause)
+    finally:
+        session._flushing = was_flushing
 
 
 def is_in_block(target: Session | Connection) -> bool:

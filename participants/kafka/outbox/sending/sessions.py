@@ -16,9 +16,10 @@ from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
 from ....local.adapters import is_instance
 from ....orm.sqlalchemy.auto_enlist import join_connection
-from ....orm.sqlalchemy.sqlalchemy_compat import list_model_binds
+from ....orm.sqlalchemy.sqlalchemy_compat import get_write_bind, list_model_binds
 from ..table import TABLE
 from .connections import CallerConnection, Insert, bind_binary, bind_hexadecimal, find_branch_owner
+from .uncommitted import track_record
 
 if TYPE_CHECKING:
     from ....orm.sqlalchemy.enlisted_connection import ConnectionGuard
@@ -84,7 +85,9 @@ class SQLAlchemyCaller(CallerConnection):
         driver = connection.dialect.driver
         is_asyncpg = driver == "asyncpg"
         bound = bind_hexadecimal(insert) if is_asyncpg else bind_binary(insert, sys.modules[driver])
-        await self._run(connection.exec_driver_sql, *bound)
+        result = await self._run(connection.exec_driver_sql, *bound)
+        if result.rowcount:
+            track_record(self._outbox.name, self._target, connection)
 
     def wake_relay(self) -> None:
         transaction = self._target.get_transaction()
@@ -122,7 +125,7 @@ class SQLAlchemyCaller(CallerConnection):
                 return binds.pop()
         elif len(binds) <= 1 and not _is_sharded(session):
             try:
-                return session.get_bind(None, clause=_ROUTED_CLAUSE)
+                return get_write_bind(session, _ROUTED_CLAUSE)
             except UnboundExecutionError:
                 if binds:
                     return binds.pop()
