@@ -98,6 +98,7 @@ MAIN = (
     "integration/kafka/test_recover.py",
     "integration/kafka/test_relay_wakeups.py::test_commit_wakes*",
     "integration/kafka/test_send_on_connection.py::test_connection_conforms*commit_and_rollback",
+    "integration/kafka/test_uncommitted_records.py::test_f*_unless_request_has_failed",
     # etcd, locks and limits
     "integration/etcd/test_etcd_members.py",
     "integration/etcd/test_processes.py",
