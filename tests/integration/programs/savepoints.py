@@ -50,6 +50,8 @@ class Savepoint:
     def roll_back(self, is_cancelled):
         """Apply the rollback to the settings and the effects since the block began."""
         self._release_settings()
+        if self._covers_savepoint_of_other_task():
+            self.opener.model.grounds.add(Ground.SAVEPOINT)
         for effect in self.opener.model.effects:
             if effect in self.earlier:
                 continue
@@ -62,6 +64,17 @@ class Savepoint:
                 self.opener.model.grounds.add(Ground.SAVEPOINT)
                 if self.opener.is_late:  # it may be a plain transaction, which cannot abort
                     effect.leave_undecided(Undecided.OUTLIVED)
+
+    def _covers_savepoint_of_other_task(self):
+        """Return True if another task's session has set one since, which the rollback may end."""
+        savepoints = self.opener.model.savepoints
+        return any(
+            later.opener.task is not self.opener.task
+            and later.opener.transaction is self.opener.transaction
+            and is_other_session(later.handle, self.handle)
+            and set(later.handle.dbs) & set(self.handle.dbs)
+            for later in savepoints[savepoints.index(self) + 1 :]
+        )
 
     def _release_settings(self):
         owner = self.handle

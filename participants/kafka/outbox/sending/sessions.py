@@ -16,6 +16,7 @@ from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
 from ....local.adapters import is_instance
 from ....orm.sqlalchemy.auto_enlist import join_connection
+from ....orm.sqlalchemy.scope import other_transaction_error
 from ....orm.sqlalchemy.sqlalchemy_compat import get_write_bind, list_model_binds
 from ..table import TABLE
 from .connections import CallerConnection, Insert, bind_binary, bind_hexadecimal, find_branch_owner
@@ -59,6 +60,8 @@ class SQLAlchemyCaller(CallerConnection):
         if guard is not None and guard.transaction is transaction:
             self._guard = guard
             return guard.shared.database.participant
+        if guard is not None and not guard.is_over:
+            raise other_transaction_error(self._target)
         return find_branch_owner(transaction, connection.connection.driver_connection)
 
     async def before_joined_send(self) -> None:
