@@ -15,7 +15,8 @@ from enum import StrEnum
 import msgspec
 
 from .errors import PayloadCodecError
-from .passwords import MASK, is_secret_label, mask_passwords
+from .passwords import MASK, is_secret_label, mask_identifier, mask_passwords
+from .sql_masking import mask_literals, mask_quoted_statements
 
 MAX_MESSAGE_CHARACTERS = 300
 _MASKED_CHARACTERS = 4096
@@ -218,16 +219,22 @@ def decode_description(
         except (ValueError, msgspec.MsgspecError, RecursionError):
             is_encoded = True
             missing = NOT_DECODED
-    abort = AbortReason(stored.cause, stored.error, mask_passwords(payload.message), payload.cycle)
+    # Earlier releases masked less.
+    message = mask_quoted_statements(mask_passwords(payload.message))
+    cycle = tuple(
+        msgspec.structs.replace(member, statement=mask_literals(member.statement))
+        for member in payload.cycle
+    )
+    abort = AbortReason(stored.cause, stored.error, message, cycle)
     return TransactionDescription(
         stored.name,
         stored.service,
         stored.key,
-        # Earlier releases masked less. A label of digits may have been a number.
+        # A label of digits may have been a number.
         {
             name: MASK
             if is_secret_label(name, 0 if text.isdigit() else text)
-            else mask_passwords(text)
+            else mask_identifier(text)
             for name, text in payload.labels.items()
         },
         stored.trace_id.hex(),
@@ -252,8 +259,15 @@ def checksum_lock(name: str) -> int:
     return zlib.crc32(name.encode())
 
 
-def shorten_message(message: str, limit: int = MAX_MESSAGE_CHARACTERS) -> str:
+def shorten_message(
+    message: str, limit: int = MAX_MESSAGE_CHARACTERS, mask: Callable[[str], str] = mask_passwords
+) -> str:
     """Return a message as valid text on one line, with secrets masked, of bounded length."""
-    text = " ".join(mask_passwords(message[:_MASKED_CHARACTERS]).split())
+    text = " ".join(mask(message[:_MASKED_CHARACTERS]).split())
     text = text.encode(errors="backslashreplace").decode()
     return text if len(text) <= limit else f"{text[: limit - 1]}…"
+
+
+def shorten_statement(statement: str, limit: int = MAX_MESSAGE_CHARACTERS) -> str:
+    """Return SQL like `shorten_message`, with its literals masked."""
+    return shorten_message(mask_literals(statement[:_MASKED_CHARACTERS]), limit)

@@ -16,6 +16,8 @@ from functools import lru_cache
 from typing import Any
 from urllib.parse import quote, quote_plus, unquote
 
+from .url_masking import mask_urls
+
 MASK = "***"
 VALUE_MASK = "**********"
 """The mask in a saga's values and errors, which equals pydantic's."""
@@ -145,7 +147,9 @@ def redacted_repr(value: object) -> str:
 
 
 def mask_passwords(message: str, known: Iterable[str] = ()) -> str:
-    """Mask URL passwords, bearer tokens and the values of secret names in a message.
+    """Mask bearer tokens, the values of secret names, and the credentials in URLs in a message.
+
+    Of a URL, these are the password, each query value, and path segments that look like tokens.
 
     Args:
         message: The message of a driver or a server.
@@ -156,7 +160,12 @@ def mask_passwords(message: str, known: Iterable[str] = ()) -> str:
     """
     for password in sorted(filter(None, known), key=len, reverse=True):
         message = message.replace(password, MASK)
-    return mask_in_text(limit_message(message), url=_MALFORMED_URL_PASSWORD)
+    return mask_urls(mask_identifier(message), MASK)
+
+
+def mask_identifier(text: str) -> str:
+    """Mask only the evident secrets in a label or an id, whose URL an operator may search for."""
+    return mask_in_text(limit_message(text), url=_MALFORMED_URL_PASSWORD)
 
 
 def limit_message(message: str) -> str:
@@ -286,13 +295,15 @@ class SecretMasker:
         return self._masked[text]
 
     def mask_message(self, text: str) -> str:
-        """Mask like `mask_text`, and also passwords in malformed URLs, which errors quote.
+        """Mask like `mask_text`, and also all that may be a credential in a URL of an error.
 
         A very long message is truncated.
         """
         if len(text) > MAX_MASKED_CHARACTERS:
-            return _truncate(text, self._mask_known(text, TRUNCATED_CHARACTERS))
-        return mask_in_text(self.mask_text(text), VALUE_MASK, _MALFORMED_URL_PASSWORD)
+            text = _truncate(text, self._mask_known(text, TRUNCATED_CHARACTERS))
+        else:
+            text = mask_in_text(self.mask_text(text), VALUE_MASK, _MALFORMED_URL_PASSWORD)
+        return mask_urls(text, VALUE_MASK)
 
     def _add(self, secret: str) -> None:
         if len(secret) < MIN_SECRET_LENGTH or secret in self._secrets or not secret.strip("* "):

@@ -18,7 +18,9 @@ import msgspec
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.model import MemberId, SagaStart
+from syncpoint.coordinator.passwords import VALUE_MASK
 from syncpoint.coordinator.runtime.scheduling import now_ms
+from syncpoint.coordinator.url_masking import mask_urls
 
 from .core.events import (
     ActivationCompleted,
@@ -31,7 +33,7 @@ from .core.events import (
     SagaInput,
     StartFunction,
 )
-from .core.model import JournalEntry, WriterToken
+from .core.model import CompensationCause, JournalEntry, WriterToken
 from .core.park_advice import FUNCTION_RAISED
 from .core.protocol import RAISED_BEFORE_TIMER, SagaPhase, SagaStateMachine
 from .core.service import ServiceIdentity
@@ -252,7 +254,8 @@ def _replay(
     # After an event that no worker has delivered yet, an exception may be the intended result.
     if isinstance(function.outcome, FunctionRaised) and entries and not received_new_event:
         cause = function.outcome.cause
-        if machine.journal_state.cause == cause:
+        recorded = machine.journal_state.cause
+        if recorded is not None and _mask_cause(recorded) == _mask_cause(cause):
             return "fails", f"the function raises {cause.error or cause.step}: {cause.message}"
     verdict = _check_calls(registry, state)
     if verdict or machine.journal_state.cause is not None:
@@ -300,6 +303,11 @@ def _explain_moved(
 
 def _format_time(time_ms: int) -> str:
     return datetime.fromtimestamp(time_ms // 1000, UTC).isoformat()
+
+
+def _mask_cause(cause: CompensationCause) -> CompensationCause:
+    """Mask the URLs in a cause, which an earlier release has recorded whole."""
+    return msgspec.structs.replace(cause, message=mask_urls(cause.message, VALUE_MASK))
 
 
 def _check_calls(registry: SagaRegistry, state: SagaJournalState) -> tuple[ProblemKind, str] | None:

@@ -20,7 +20,7 @@ from uuid import UUID
 
 from ..description import shorten_message
 from ..errors import ConfigurationError, invalid_data_error
-from ..passwords import MASK, is_secret_label, redacted_repr
+from ..passwords import MASK, is_secret_label, mask_identifier, redacted_repr
 from ..runtime import frames
 
 MAX_NAME_CHARACTERS = 100
@@ -81,7 +81,7 @@ def _format_value(name: str, value: object) -> str:
                 f"label {name!r} is a {type(value).__name__}: give text, a number, a UUID or a date"
             )
     # Values come from data, so a long one is cut instead of failing the transaction.
-    return shorten_message(str(value), MAX_VALUE_CHARACTERS)
+    return shorten_message(str(value), MAX_VALUE_CHARACTERS, mask_identifier)
 
 
 def check_labels_option(labels: Any) -> Mapping[str, str] | Callable[..., Labels] | None:

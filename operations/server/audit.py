@@ -23,7 +23,7 @@ from typing import BinaryIO
 import msgspec
 
 from syncpoint.coordinator.errors import AuditUnavailable, ConfigurationError, one_line
-from syncpoint.coordinator.passwords import mask_passwords
+from syncpoint.coordinator.passwords import mask_identifier, mask_passwords
 from syncpoint.coordinator.runtime.commands import remove_options
 from syncpoint.coordinator.runtime.log_setup import emit
 from syncpoint.coordinator.runtime.posix import fsync_path, require_posix
@@ -355,7 +355,7 @@ def build_entry(
         role=principal.role,
         auth_method=principal.auth_method,
         action=_truncate(action),
-        target=mask_passwords(target)[:MAX_TEXT_LENGTH],  # preserve whitespace in ids
+        target=mask_identifier(target)[:MAX_TEXT_LENGTH],  # preserve whitespace in ids
         reason=_truncate(reason),
         outcome=mask_passwords(remove_options(outcome))[:MAX_TEXT_LENGTH],
         of=of,

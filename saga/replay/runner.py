@@ -70,6 +70,7 @@ from ..serialization.exceptions import (
     DeclaredErrorCodec,
     ErrorKind,
     classify_error,
+    format_stored_message,
     is_undeclared,
     safe_str,
     unwrap_group,
@@ -598,7 +599,7 @@ class _EventFuture(asyncio.Future[EventDelivered]):
 def to_step_failure(error: BaseException) -> StepFailure:
     """Convert an undeclared exception to its journal form."""
     error = unwrap_group(error)
-    return StepFailure(type(error).__name__, safe_str(error))
+    return StepFailure(type(error).__name__, format_stored_message(error))
 
 
 def to_cause(
@@ -615,6 +616,6 @@ def to_cause(
     for step, declared in declaring:
         if isinstance(error, declared.classes):
             return CompensationCause(
-                type(error).__name__, safe_str(error), step, declared.encode(error)
+                type(error).__name__, format_stored_message(error), step, declared.encode(error)
             )
-    return CompensationCause(type(error).__name__, safe_str(error))
+    return CompensationCause(type(error).__name__, format_stored_message(error))

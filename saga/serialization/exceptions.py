@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
-import re
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from enum import Enum, auto
@@ -31,6 +30,7 @@ from syncpoint.coordinator.errors import (
 )
 from syncpoint.coordinator.passwords import VALUE_MASK, SecretMasker, is_secret
 from syncpoint.coordinator.sanitize import get_error_message
+from syncpoint.coordinator.url_masking import mask_urls
 from syncpoint.coordinator.values.hints import reachable_classes
 from syncpoint.coordinator.values.plain import read_model, write_model
 
@@ -55,7 +55,6 @@ _BUILTIN_TYPES = {
     **SCALAR_TYPES,
     **COLLECTION_TYPES,
 }
-_URL = re.compile(r"https?://\S+")
 _TEXT_ONLY = "text"
 _WHOLE_ERROR = ""
 """The key of a snapshot that holds all of an exception's state; null if that was too large."""
@@ -214,20 +213,28 @@ def safe_str(value: object) -> str:
     return text if len(text) <= MAX_TEXT_CHARACTERS else text[: MAX_TEXT_CHARACTERS - 1] + "…"
 
 
+def format_stored_message(error: BaseException) -> str:
+    """Return the message to record for an error, without the credentials in its URLs.
+
+    A saga function gets the recorded message in its first run too, so a replay sees the same text.
+    """
+    return mask_urls(safe_str(error), VALUE_MASK)
+
+
 def _to_part(error: Exception, key: str, value: object, annotation: Any) -> _Part:
     """Encode an argument or attribute, with a snapshot unless plain JSON restores it exactly."""
     part, is_exact = _to_plain_part(value, annotation)
     # The application did not choose the content of a server's response, such as botocore's.
-    has_headers = vars(error).get("headers") is not None
+    has_headers = any(vars(error).get(name) is not None for name in ("headers", "hdrs"))
     is_foreign = has_headers or (type(value) is dict and "ResponseMetadata" in value)
     is_message = type(value) is str and value in get_error_message(error)
     if part is not None and is_message and key.isdigit() and "response" in vars(error):
         # It quotes the request's URL. A placeholder would break `"404" in str(error)`.
-        return replace(part, data=_to_json(_URL.sub(_mask_url, msgspec.json.decode(part.data))))
+        return replace(part, data=_to_json(mask_urls(msgspec.json.decode(part.data), VALUE_MASK)))
     if part is not None and is_exact and (is_message or not is_foreign):
         return part
     writer = ErrorPartWriter(error)
-    snapshot = writer.write(value, is_named_secret=is_secret(key, value))
+    snapshot = writer.write_attribute(key, value)
     if part is not None and is_exact and not writer.has_masked:
         return part
     if isinstance(snapshot, ObjectSnapshot) and isinstance(snapshot.text, TextSnapshot):
@@ -241,10 +248,6 @@ def _to_part(error: Exception, key: str, value: object, annotation: Any) -> _Par
     if part.kind != _TEXT_ONLY or not isinstance(snapshot, TextSnapshot):
         part.snapshot = _to_json(snapshot)
     return part
-
-
-def _mask_url(url: re.Match[str]) -> str:
-    return ErrorMasker().mask_text(url[0])
 
 
 def _to_plain_part(value: object, annotation: Any) -> tuple[_Part | None, bool]:
@@ -422,7 +425,7 @@ class DeclaredErrorCodec:
         cls = type(error)
         payload = to_payload(error, max_bytes)
         if (remaining := max_bytes - len(msgspec.json.encode(payload))) < 0:
-            payload = _to_text_payload(cls.__name__, safe_str(error))
+            payload = _to_text_payload(cls.__name__, format_stored_message(error))
             payload.snapshots = {_WHOLE_ERROR: _to_json(None)}
         elif isinstance(error, SagaCompensated) and isinstance(error.__cause__, Exception):
             payload.cause = self._encode_cause(error.__cause__, remaining)
@@ -438,7 +441,7 @@ class DeclaredErrorCodec:
         cause = unwrap_group(error)
         if isinstance(cause, StepFailed):
             return _to_text_payload(cause.error, cause.message)
-        return _to_text_payload(type(cause).__name__, safe_str(cause))
+        return _to_text_payload(type(cause).__name__, format_stored_message(cause))
 
     def decode(self, data: bytes, report: UseReporter | None = None) -> Exception:
         """Reconstruct an exception with its class, arguments and attributes.

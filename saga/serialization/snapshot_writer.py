@@ -21,6 +21,7 @@ import msgspec
 
 from syncpoint.coordinator.passwords import VALUE_MASK, SecretMasker, is_secret, iter_items
 from syncpoint.coordinator.sanitize import get_error_message
+from syncpoint.coordinator.url_masking import mask_path, mask_urls
 
 from .class_names import has_base, qualify
 from .driver_errors import list_diagnostic_names, read_diagnostics
@@ -55,12 +56,17 @@ _COMMON_VALUES = (
     *("id", "type", "code", "message", "param", "decline_code", "advice_code", "charge"),
 )
 _COMMON_OBJECTS = ("url", "request", "response", "error", "payment_intent")
+_URL_NAMES = ("url", "real_url", "path", "filename")
+"""The attributes in which HTTP clients keep the address of the failed request."""
 _LAZY_STRING = "django.utils.functional:Promise"
 _SIGNED_QUERY = re.compile(r"""([?&](?:key|sig|[\w-]{0,32}signature)=)[^\s&#'"]+""", re.IGNORECASE)
 
 
 class ErrorMasker(SecretMasker):
-    """Also masks the parameters that are credentials only in the query of a URL."""
+    """Also masks the signatures of URLs in data, such as a response's body.
+
+    Other query values stay there, because a saga function cannot read a masked value.
+    """
 
     def mask_text(self, text: str) -> str:
         return _SIGNED_QUERY.sub(rf"\1{VALUE_MASK}", super().mask_text(text))
@@ -86,6 +92,16 @@ class ErrorPartWriter:
         except Exception:
             self._remaining = remaining
             return self._write_text(value, is_named_secret)
+
+    def write_attribute(self, name: str, value: object) -> Snapshot:
+        """Return the snapshot of an attribute, whose name may identify a secret or a URL."""
+        if name in _URL_NAMES and type(value) is str:
+            is_path = value.startswith("/") and "?" not in value
+            masked = (mask_path if is_path else mask_urls)(value, VALUE_MASK)
+            if masked != value:
+                self.has_masked = True
+                return self._write_text(masked)
+        return self.write(value, is_named_secret=is_secret(name, value))
 
     def _write(self, value: Any, is_named_secret: bool = False) -> Snapshot:
         self._spend(_NODE_BYTES)
@@ -170,10 +186,7 @@ class ErrorPartWriter:
 
     def _write_all(self, attributes: Mapping[str, object]) -> dict[str, Snapshot]:
         self._spend(sum(map(len, attributes)))
-        return {
-            name: self.write(value, is_named_secret=is_secret(name, value))
-            for name, value in attributes.items()
-        }
+        return {name: self.write_attribute(name, value) for name, value in attributes.items()}
 
     def _write_error(self, error: BaseException) -> Snapshot:
         for level, enclosing in enumerate(reversed(self._errors)):
