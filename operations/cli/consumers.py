@@ -24,6 +24,7 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.statistics.consumers import DeadLetterSummary, GroupStatus
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
 from syncpoint.coordinator.runtime.commands import format_command
+from syncpoint.coordinator.runtime.payloads import Payloads
 from syncpoint.coordinator.runtime.temporary_errors import is_driver_error
 
 from ..admin.roles import CONSUMER_RULES
@@ -102,7 +103,7 @@ def show(
         return _report_missing_group(group, options)
     from syncpoint.participants.kafka.consumer.status import add_failure_messages
 
-    status = asyncio.run(add_failure_messages(events, status))
+    status = asyncio.run(add_failure_messages(events, status, _load_payloads(options)))
     if options.json:
         print_json(output.group_to_json(status))
     else:
@@ -137,15 +138,16 @@ def show_dead_letters(
     if letter_id is not None:
         return _show_dead_letter(events, group, letter_id, options)
     rows = 0 if options.json else min(limit or MAX_ROWS, MAX_ID - 1)
+    stream = partial(_stream_dead_letters, events, group, _load_payloads(options), after)
 
     async def read_first() -> list[DeadLetterSummary]:
-        return [each async for each in _stream_dead_letters(events, group, after, rows + 1)]
+        return [each async for each in stream(rows + 1)]
 
     first = asyncio.run(read_first())
     if not first and _read_group(events, group) is None:
         return _report_missing_group(group, options)
     if options.json:
-        letters = _stream_dead_letters(events, group, after, limit or MAX_ID)
+        letters = stream(limit or MAX_ID)
         asyncio.run(
             print_json_list("dead_letters", (msgspec.to_builtins(x) async for x in letters))
         )
@@ -156,12 +158,16 @@ def show_dead_letters(
     return ExitCode.OK
 
 
+def _load_payloads(options: CommonOptions) -> Payloads:
+    return options.load_coordinator()._payloads
+
+
 async def _stream_dead_letters(
-    events: Kafka, group: str, after: int, limit: int
+    events: Kafka, group: str, payloads: Payloads, after: int, limit: int
 ) -> AsyncIterator[DeadLetterSummary]:
     from syncpoint.participants.kafka.consumer.letter_reader import DeadLetterReader
 
-    reader = DeadLetterReader(events, group)
+    reader = DeadLetterReader(events, group, payloads)
     while limit and (page := await reader.list_page(after, min(limit, JSON_PAGE_ROWS))):
         for letter in page:
             yield letter

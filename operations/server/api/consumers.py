@@ -142,7 +142,8 @@ async def list_consumers(
     group = views[0].status
     index = poller.dead_letters.open_index(watch.outboxes[group.participant], group)
     if with_data:
-        group = await index.share("failures", partial(add_failure_messages, index.events, group))
+        add_messages = partial(add_failure_messages, index.events, group, index.payloads)
+        group = await index.share("failures", add_messages)
     errors = await index.list_groups(with_messages=with_data)
     retries = await read_retries(index)
     read = partial(_read_page, index, query, with_data=with_data)

@@ -17,6 +17,7 @@ import msgspec
 
 from syncpoint.coordinator.engine.statistics.consumers import GroupStatus
 from syncpoint.coordinator.errors import TransactionError
+from syncpoint.coordinator.runtime.payloads import Payloads
 from syncpoint.coordinator.runtime.scheduling import stop_tasks
 
 from ...admin.due import READ_TIMEOUT
@@ -43,13 +44,14 @@ _T = TypeVar("_T")
 class DeadLetterMonitor:
     """The `ErrorIndex` of each group that clients have asked for."""
 
-    def __init__(self) -> None:
+    def __init__(self, payloads: Payloads) -> None:
+        self._payloads = payloads
         self._indexes: dict[str, ErrorIndex] = {}
 
     def open_index(self, events: Kafka, group: GroupStatus) -> ErrorIndex:
         """Return a group's index, and drop those that are unused."""
         now = asyncio.get_running_loop().time()
-        index = self._indexes.get(group.name) or ErrorIndex(events, group.group)
+        index = self._indexes.get(group.name) or ErrorIndex(events, group.group, self._payloads)
         if group.partitions or group.dead_letters:  # a client can ask for any name
             self._indexes[group.name] = index
         index.used_at = now
@@ -100,13 +102,14 @@ class _IndexEntry(NamedTuple):
 class ErrorIndex:
     """The digest of the error of each dead letter of one group, and the group's shared reads."""
 
-    def __init__(self, events: Kafka, group: str) -> None:
+    def __init__(self, events: Kafka, group: str, payloads: Payloads) -> None:
         # The import needs aiokafka.
         from syncpoint.participants.kafka.consumer.letter_reader import DeadLetterReader
 
         self.events = events
         self.group = group
-        self.reader = DeadLetterReader(events, group)
+        self.payloads = payloads
+        self.reader = DeadLetterReader(events, group, payloads)
         self.used_at = 0.0
         self._task: asyncio.Task[None] | None = None
         self._reads: dict[Hashable, asyncio.Task[Any]] = {}

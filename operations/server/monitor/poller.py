@@ -86,7 +86,7 @@ class ClusterPoller:
         self.history = TimeSeries()
         self.timelines = TimelineRecorder()
         self.consumers = ConsumerWatch(coordinator)
-        self.dead_letters = DeadLetterMonitor()
+        self.dead_letters = DeadLetterMonitor(coordinator._payloads)
         self._coordinator = coordinator
         self._sagas = SagaMonitor()
         self.workers = self._sagas.workers
@@ -138,6 +138,9 @@ class ClusterPoller:
 
     def _set_due_sagas(self, due: Sequence[DueWork]) -> None:
         self._due_sagas = due
+        self._publish_due()
+
+    def _publish_due(self) -> None:
         self._coordinator.measures._due = self.due
 
     async def _watch_due_work(self) -> None:
@@ -147,7 +150,7 @@ class ClusterPoller:
             self._other_due, _ = await asyncio.gather(
                 measure_schedules_and_outboxes(self._coordinator), self.consumers.measure()
             )
-            self._coordinator.measures._due = self.due
+            self._publish_due()
 
         await self._has_surveyed.wait()  # the coordinator opens after polling has begun
         interval = min(self._coordinator.settings.overdue_after / 4, DUE_POLL_INTERVAL)
@@ -158,9 +161,7 @@ class ClusterPoller:
     async def _sample_members_if_late(self) -> None:
         """Keep the charts current while a backlog makes polls slow or rare."""
         if not (self._has_sampled or self.latest.problem):
-            self._record_sample(
-                await self._coordinator._require_engine().cluster.read_members(), *self._gauges
-            )
+            self._record_sample(await self._read_members(), *self._gauges)
         self._has_sampled = False
 
     def _record_sample(
@@ -210,10 +211,13 @@ class ClusterPoller:
                 await self._wakeup.wait()
         return self._wakeup.is_set()
 
+    async def _read_members(self) -> Mapping[MemberId, Heartbeat]:
+        return await self._coordinator._require_engine().cluster.read_members()
+
     async def _sample_counters(self) -> None:
         started = time.monotonic()
         try:
-            members = await self._coordinator._require_engine().cluster.read_members()
+            members = await self._read_members()
             stuck = len((await self._survey_sagas(members)).stuck)
             sweep = self._coordinator.latest_round
             in_doubt = len(sweep.orphaned.union(*sweep._overdue.values())) if sweep else 0

@@ -45,6 +45,7 @@ class ConsumerDatabase:
     def __init__(self, coordinator: Coordinator, outbox: Outbox) -> None:
         self._coordinator = coordinator
         self._outbox = outbox
+        self.payloads = coordinator._payloads
         self._schema = ""
         self._role = ""
         self._padding = ""

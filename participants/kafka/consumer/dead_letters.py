@@ -24,8 +24,9 @@ from ..outbox.consumer_tables import OF_GROUP
 from .database import ConsumerDatabase, finish_work
 from .failures import is_outage, is_record_failure, name_failure, should_retry
 from .handlers import HandlerRunner, RecordHandler
-from .masking import RecordMasker, to_ascii
+from .masking import RecordMasker, mask_stored_error, to_ascii
 from .retry_requests import RetryRequests
+from .stored_errors import decode_error, encode_error
 
 PAGE_ROWS = 5000
 MAX_RETRY_ATTEMPTS = 4
@@ -93,8 +94,13 @@ class DeadLetters:
             record.value,
             [key.encode() for key, _ in record.headers] or None,
             [value for _, value in record.headers] or None,
-            *format_error(record, error),
+            *self.format_error(record, error),
         )
+
+    def format_error(self, record: ConsumerRecord, error: Exception) -> tuple[str, str]:
+        """Return the values of the columns `error_type` and `error`."""
+        traceback = RecordMasker(record).format_traceback(error)
+        return to_ascii(name_failure(error)), encode_error(self._database.payloads, traceback)
 
     async def read(self, letter_id: int) -> StoredDeadLetter | None:
         """Return a dead letter, or None if the group has none with this id."""
@@ -113,7 +119,8 @@ class DeadLetters:
                 zip(map(bytes.decode, header_keys or ()), header_values or (), strict=True)
             ),
         )
-        return StoredDeadLetter(record, error_type, error)
+        traceback = mask_stored_error(decode_error(self._database.payloads, error))
+        return StoredDeadLetter(record, error_type, traceback)
 
     async def select(self, ids: Sequence[int] | None) -> DeadLetterSelection:
         """Find the dead letters with these ids, or all of them for None."""
@@ -180,7 +187,7 @@ class DeadLetters:
         except Exception as error:
             if not is_record_failure(error) or is_outage(error):
                 raise
-            values = *format_error(record, error), *self._key, letter_id
+            values = *self.format_error(record, error), *self._key, letter_id
         else:
             return DeadLetterOutcome.HANDLED
         exists = await self._database.query(_REPLACE_ERROR, *values)
@@ -220,8 +227,3 @@ class DeadLetterSelection:
             self.ids.append(letter_id)
             self.topics[topic] += 1
             self.error_types[error_type] += 1
-
-
-def format_error(record: ConsumerRecord, error: Exception) -> tuple[str, str]:
-    """Return the values of the columns `error_type` and `error`."""
-    return to_ascii(name_failure(error)), RecordMasker(record).format_traceback(error)

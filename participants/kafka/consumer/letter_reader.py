@@ -17,14 +17,18 @@ import msgspec
 from aiokafka.structs import ConsumerRecord
 
 from syncpoint.coordinator.engine.statistics.consumers import DeadLetterRecord, DeadLetterSummary
+from syncpoint.coordinator.runtime.payloads import Payloads
 
 from ..participant import Kafka
 from .error_messages import extract_message, identify_error
-from .masking import MAX_TRACEBACK_CHARACTERS, RecordMasker
+from .masking import MAX_TRACEBACK_CHARACTERS, RecordMasker, mask_stored_error
 from .status import has_tables
+from .stored_errors import NO_CODEC, NOT_STORED, UNREADABLE, decode_error
 
 MAX_RECORD_BYTES = 2**20
 """The largest record that is masked, and the most that one statement fetches of several."""
+MAX_ERROR_CHARACTERS = 4 * MAX_TRACEBACK_CHARACTERS
+"""Has room for an encoded traceback."""
 MAX_KEY_CHARACTERS = 200
 MAX_MESSAGE_CHARACTERS = 500
 MAX_VALUE_CHARACTERS = 20_000
@@ -40,7 +44,7 @@ _PAGE = f"(SELECT xmin, * {_OF_GROUP} AND id > {{2}} ORDER BY id LIMIT {{3}}) AS
 # With an empty table's statistics, `id = ANY(...)` reads all of the group's rows.
 _BY_IDS = f"""unnest({{2}}::bigint[]) AS wanted (wanted_id),
 LATERAL (SELECT xmin, * {_OF_GROUP} AND id = wanted_id LIMIT 1) AS letter"""
-_ERROR = f"error_type, left(error, {MAX_TRACEBACK_CHARACTERS}) AS error"
+_ERROR = f"error_type, left(error, {MAX_ERROR_CHARACTERS}) AS error"
 _LETTER = f"""
 id, topic, partition, record_offset AS "offset", timestamp_ms, {_ERROR}, key IS NOT NULL AS has_key,
 (extract(epoch FROM created_at) * 1000)::bigint AS created_ms,
@@ -59,8 +63,9 @@ coalesce(array_agg(xmin::text::bigint), ARRAY[]::bigint[]) AS versions"""
 class DeadLetterReader:
     """Reads one group's dead letters, and caches masked records, which never change."""
 
-    def __init__(self, events: Kafka, group: str) -> None:
+    def __init__(self, events: Kafka, group: str, payloads: Payloads = NO_CODEC) -> None:
         self._events = events
+        self._payloads = payloads
         self._group = group
         self._has_table = False
         self._keys: dict[tuple[int, int], str | None] = {}
@@ -94,14 +99,14 @@ class DeadLetterReader:
                 return None
             _remember(self._records, {row.identity: masked}, MAX_CACHED_RECORDS)
         shown = masked or _MaskedRecord()
-        message = extract_message(row.error_type, row.error)
+        message = _read_message(self._payloads, row.error_type, row.error)
         return row.summarize(shown.key, message, is_withheld=masked is None), DeadLetterRecord(
             value=shown.value,
             headers=shown.headers,
             is_shortened=shown.is_shortened,
             size=row.size,
             timestamp_ms=row.timestamp_ms,
-            traceback=row.error,
+            traceback=mask_stored_error(_read_traceback(self._payloads, row.error)),
         )
 
     async def list_versions(self, after: int, limit: int) -> dict[int, int]:
@@ -114,7 +119,9 @@ class DeadLetterReader:
         rows = await self._select(
             f"id, xmin::text::bigint AS version, {_ERROR}", _BY_IDS, list(ids)
         )
-        return await asyncio.to_thread(lambda: [_parse_error(**row) for row in rows])
+        return await asyncio.to_thread(
+            lambda: [_parse_error(self._payloads, **row) for row in rows]
+        )
 
     async def _summarize(
         self, found: Sequence[dict[str, Any]], max_bytes: int | None
@@ -129,7 +136,9 @@ class DeadLetterReader:
         return [
             row.summarize(
                 keys.get(row.id),
-                _shorten(extract_message(row.error_type, row.error), MAX_MESSAGE_CHARACTERS),
+                _shorten(
+                    _read_message(self._payloads, row.error_type, row.error), MAX_MESSAGE_CHARACTERS
+                ),
                 is_withheld=row.id not in keys,
             )
             for row in rows
@@ -191,8 +200,21 @@ class _MaskedRecord(msgspec.Struct, frozen=True):
     is_shortened: bool = False
 
 
-def _parse_error(id: int, version: int, error_type: str, error: str) -> LetterError:
-    message = extract_message(error_type, error)
+def _read_traceback(payloads: Payloads, stored: str) -> str:
+    return decode_error(payloads, stored)[:MAX_TRACEBACK_CHARACTERS]
+
+
+def _read_message(payloads: Payloads, error_type: str, stored: str) -> str:
+    traceback = _read_traceback(payloads, stored)
+    if traceback in (UNREADABLE, NOT_STORED):
+        return traceback
+    return mask_stored_error(extract_message(error_type, traceback))
+
+
+def _parse_error(
+    payloads: Payloads, id: int, version: int, error_type: str, error: str
+) -> LetterError:
+    message = _read_message(payloads, error_type, error)
     digest = identify_error(error_type, message)
     return LetterError(id, version, error_type, digest, _shorten(message, MAX_MESSAGE_CHARACTERS))
 

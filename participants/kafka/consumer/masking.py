@@ -12,6 +12,7 @@ from aiokafka.structs import ConsumerRecord
 from syncpoint.coordinator.passwords import VALUE_MASK, SecretMasker, is_secret
 from syncpoint.coordinator.runtime.frames import is_syncpoint_frame
 from syncpoint.coordinator.sanitize import get_error_message
+from syncpoint.coordinator.url_masking import mask_urls
 
 MAX_TRACEBACK_CHARACTERS = 8000
 MAX_MESSAGE_CHARACTERS = 2000
@@ -52,6 +53,11 @@ class RecordMasker:
             for part in traceback.format_exception(type(error), error, _skip_own_frames(error))
         )
         return _shorten("".join(parts), MAX_TRACEBACK_CHARACTERS)
+
+
+def mask_stored_error(text: str) -> str:
+    """Mask the URLs in a stored message or traceback, which an earlier release has left whole."""
+    return mask_urls(text, VALUE_MASK)
 
 
 def to_ascii(text: str) -> str:

@@ -30,7 +30,7 @@ from syncpoint.coordinator.runtime.scheduling import run_background_job
 from syncpoint.coordinator.transaction.retries import backoff_delay
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
-from .dead_letters import DeadLetterGone, DeadLetters, format_error
+from .dead_letters import DeadLetterGone, DeadLetters
 from .failures import describe_failure, describe_record_failure, is_outage, should_retry
 from .partition_tasks import CHECK_INTERVAL
 from .partitions import HUNG_CHECKS, INITIAL_RECORD_BACKOFF, MAX_RECORD_BACKOFF, ConsumerRun
@@ -178,7 +178,8 @@ class RequestedRetries:
                     if number and not self._is_overdue():
                         await self._requests.exempt_attempt(letter_id)
                     return
-                if await self._requests.mark_failed(letter_id, *format_error(record, error)):
+                stored = self._letters.format_error(record, error)
+                if await self._requests.mark_failed(letter_id, *stored):
                     self._report_failure(letter_id, record, error)
         self._postponed.pop(letter_id, None)
         self._failures = 0

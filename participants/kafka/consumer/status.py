@@ -22,11 +22,14 @@ from syncpoint.coordinator.engine.statistics.consumers import (
     format_group_command,
 )
 from syncpoint.coordinator.errors import TransactionError
+from syncpoint.coordinator.runtime.payloads import Payloads
 
 from ..client.cluster import KafkaCluster
 from ..participant import Kafka
 from .lag import PartitionLag, measure_lag
+from .masking import mask_stored_error
 from .scheduling import run_together
+from .stored_errors import NO_CODEC, decode_error
 
 __all__ = [
     "DeadLetterSummary",
@@ -105,7 +108,9 @@ async def read_groups(events: Kafka) -> list[GroupStatus]:
     return [_add_lag(group, lags[group.group], unknown) for group in groups]
 
 
-async def add_failure_messages(events: Kafka, group: GroupStatus) -> GroupStatus:
+async def add_failure_messages(
+    events: Kafka, group: GroupStatus, payloads: Payloads = NO_CODEC
+) -> GroupStatus:
     """Return a group with the message of each failure that is still the stored one."""
     if not group.failing:
         return group
@@ -117,6 +122,7 @@ async def add_failure_messages(events: Kafka, group: GroupStatus) -> GroupStatus
     def add_message(each: PartitionStatus) -> PartitionStatus:
         text = stored.get((each.topic, each.partition, each.failed_offset), "")
         failure, _, message = text.partition(": ")
+        message = mask_stored_error(decode_error(payloads, message))
         return replace(each, failure_message=message) if failure == each.failure else each
 
     return replace(group, partitions=list(map(add_message, group.partitions)))
@@ -132,9 +138,8 @@ async def list_dead_letters(
 
 async def has_tables(events: Kafka) -> bool:
     """Return whether the tables exist. Ask first, since the server would log each failed query."""
-    return events._outbox is not None and bool(
-        await events._outbox.fetch_for_monitoring(_FIND_TABLES)
-    )
+    outbox = events._outbox
+    return outbox is not None and bool(await outbox.fetch_for_monitoring(_FIND_TABLES))
 
 
 async def _query(events: Kafka, statement: str, *values: object) -> Sequence[dict[str, Any]]:
