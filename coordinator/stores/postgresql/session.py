@@ -197,6 +197,7 @@ class _SessionGroup:
         self.open_sessions: set[int] = set()
         self.may_linger = False
         self.reconnect_after = 0.0
+        self.inspect_blockers_after = 0.0
         self._connecting = threading.Lock()
 
     @asynccontextmanager
@@ -306,6 +307,19 @@ class StoreSession:
 
     async def _check_abandoned_backends(self, seconds: float) -> None:
         """Terminate abandoned backends; raise `LogUnavailable` if too many of ours remain."""
+        if await self._terminate_abandoned_backends(seconds) > sql.MAX_LINGERING:
+            self._group.reconnect_after = time.monotonic() + _RECONNECT_DELAY_SECONDS
+            raise _too_many_lingering(self._url)
+
+    async def _terminate_blockers(self, seconds: float) -> None:
+        """After a lock timeout, terminate abandoned backends, since one may hold that lock."""
+        now = time.monotonic()
+        if now >= self._group.inspect_blockers_after:
+            self._group.inspect_blockers_after = now + sql.OVERDUE_SECONDS
+            await self._terminate_abandoned_backends(seconds)
+
+    async def _terminate_abandoned_backends(self, seconds: float) -> int:
+        """Terminate abandoned backends where that is safe, and return how many of ours remain."""
         group = self._group
         lingering = 0
         for _ in range(_TERMINATION_POLLS):
@@ -325,9 +339,7 @@ class StoreSession:
             if not lingering:
                 break
             await asyncio.sleep(_POLL_SECONDS)
-        if lingering > sql.MAX_LINGERING:
-            group.reconnect_after = time.monotonic() + _RECONNECT_DELAY_SECONDS
-            raise _too_many_lingering(self._url)
+        return lingering
 
     async def _query_if_permitted(self, query: str, seconds: float) -> Rows:
         """Return no rows where an administrator has revoked the right to run the query."""
@@ -386,6 +398,8 @@ class StoreSession:
                     raise TransactionConflict from error
                 self.is_usable = False  # a new connection may lead to the primary
             if self.is_usable and (retry := _RETRYABLE_ERRORS.get(error.sqlstate or "")):
+                if retry is StoreLockTimeout:
+                    await self._terminate_blockers(seconds)
                 raise retry from error
             raise self._convert_error(error) from error
         self._prepared.update(added)

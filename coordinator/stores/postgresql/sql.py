@@ -761,6 +761,7 @@ LIST_BACKENDS = (
     "SELECT pid, pg_backend_pid(), left(query, 80), state, query_start::text, "
     "extract(epoch FROM clock_timestamp() - query_start)::float8, "
     "state = 'active' AND wait_event_type IS DISTINCT FROM 'Lock' "
+    "AND wait_event IS DISTINCT FROM 'ClientWrite' "
     "AND pid IN (SELECT pid FROM pg_catalog.pg_locks WHERE mode = 'RowExclusiveLock') "
     "FROM pg_catalog.pg_stat_activity WHERE usename = session_user "
     "AND datname = current_database() AND starts_with(query, '/* syncpoint log ') "
@@ -803,6 +804,9 @@ def find_abandoned(
     session, which `pg_stat_activity` shows even behind a pooler. A new session terminates the
     abandoned backends that can be terminated safely, and is not used while too many of the others
     remain.
+
+    A backend whose client has stopped reading a large reply keeps its locks, and no timeout of the
+    server ends it. So a session that has waited for a lock in vain terminates them too.
 
     Args:
         backends: The result of `LIST_BACKENDS`.

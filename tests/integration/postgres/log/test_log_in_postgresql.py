@@ -20,7 +20,12 @@ from syncpoint.coordinator.stores.evaluation import collect_access_set
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
 from syncpoint.coordinator.stores.postgresql.client import PostgresStore
 from syncpoint.coordinator.stores.postgresql.session import StoreSession
-from syncpoint.coordinator.stores.postgresql.sql import StoreSQL, create_tables_sql
+from syncpoint.coordinator.stores.postgresql.sql import (
+    LITERALS,
+    StoreSQL,
+    create_tables_sql,
+    request_tag,
+)
 from syncpoint.coordinator.stores.postgresql.url import PostgresURL
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.integration.conformance.log_suite import LogHarness
@@ -104,6 +109,31 @@ async def test_stalled_writer_does_not_block_others(url: str) -> None:
     with closing(psycopg.connect(parsed.conninfo, autocommit=True)) as stalled:
         stalled.execute(StoreSQL(parsed.schema).begin_write(collect_access_set(step)).encode())
         await store.perform(step)
+    await store.close()
+
+
+@pytest.mark.parametrize("request_kind", ["write", "heartbeat"])
+async def test_writer_that_does_not_read_its_reply_does_not_block_others(
+    postgres_server: EmbeddedServer, url: str, request_kind: str
+) -> None:
+    """The server's idle timeout does not run while the reply exceeds the socket's buffers."""
+    parsed = PostgresURL.parse(url)
+    store = PostgresStore(parsed)
+    await store.open()
+    for key in (b"key", b"large"):
+        await store.perform(KVTransaction(then=(Put(key, bytes(4_000_000)),)))
+    put = Put(b"key", b"value")
+    step = KVTransaction(then=(put, Get(b"large")))
+    statements, access = StoreSQL(parsed.schema), collect_access_set(step)
+    if request_kind == "write":
+        message = statements.begin_write(access)
+    else:
+        message = statements.put_and_read([put], access, lambda _: "true", LITERALS)
+    blocked = "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'ClientWrite'"
+    with closing(psycopg.connect(parsed.conninfo, autocommit=True)) as frozen:
+        frozen.pgconn.send_query((request_tag("frozen", 0, 1) + message).encode())
+        await until(lambda: query(postgres_server.url(), blocked))
+        await store.perform(KVTransaction(then=(put,)), seconds=PATIENCE)
     await store.close()
 
 
