@@ -17,6 +17,7 @@ delivered even if the client has disconnected.
 from __future__ import annotations
 
 import asyncio
+import math
 import socket
 from collections import deque
 from contextlib import suppress
@@ -45,6 +46,8 @@ class Proxy:
         self.delivered = asyncio.Event()
         self.black_hole_after_fault = False
         """If true, all traffic is dropped once a rule has fired."""
+        self.max_response_bytes = math.inf
+        """After this many bytes in a row from the server, a connection reads no more of them."""
         self.port = 0
         self._hold: bytes | None = None
         self._reply: tuple[bytes, bytes] | None = None
@@ -173,6 +176,7 @@ class _Link:
         self._client = (reader, writer)
         self._server: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
         self._dropping_response = False
+        self._response_bytes = 0
         self._frames: _Frames | None = None
         self._black = False
         self._cut = asyncio.Event()
@@ -183,6 +187,9 @@ class _Link:
         except OSError:
             self.close()
             return
+        if self._proxy.max_response_bytes < math.inf:  # the kernel would grow it by megabytes
+            end = self._server[1].get_extra_info("socket")
+            end.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 128 * 1024)
         requests = asyncio.create_task(self._pass_requests())
         responses = asyncio.create_task(self._forward_responses())
         await asyncio.wait({requests, responses}, return_when=asyncio.FIRST_COMPLETED)
@@ -206,6 +213,7 @@ class _Link:
             if data.startswith(b"PRI * HTTP/2.0"):
                 self._frames = _Frames()
             self._proxy.requests.append(data)
+            self._response_bytes = 0
             await self._proxy._delay(data)
             if (reply := self._proxy._take_reply(data)) is not None:
                 await self._answer_instead(data, reply)
@@ -233,6 +241,10 @@ class _Link:
     async def _forward_responses(self) -> None:
         assert self._server is not None
         while data := await _read(self._server[0]):
+            self._response_bytes += len(data)
+            if self._response_bytes > self._proxy.max_response_bytes:
+                await self._cut.wait()
+                return
             is_response = self._frames is None or self._frames.contain_response(data)
             if self._dropping_response and is_response:
                 return

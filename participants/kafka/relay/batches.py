@@ -75,6 +75,13 @@ class BatchPublisher:
         self._unfinished = batch
         return batch
 
+    async def confirm(self, batch: RelayBatch) -> bool:
+        """Make the batch that `find` returned safe to publish. Return False if it is gone."""
+        exists = await self._intents.confirm(batch.key)
+        if not exists:
+            self.forget()
+        return exists
+
     async def publish(self, batch: RelayBatch, send: SendRows) -> bool:
         """Finish a batch. Return True if this call sent it, and False if another had decided it.
 

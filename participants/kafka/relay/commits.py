@@ -36,7 +36,7 @@ class RoundCommitter:
         if batch.log == DIRECT_LOG:
             is_leased = self._direct.is_left_to_owner(batch)
             return RelayRound((), partial(self._finish_direct, batch), is_leased)
-        finish = partial(self._finish_keyed, batch, send)
+        finish = partial(self._resume_keyed, batch, send)
         return RelayRound(batch.rows, finish, leave=self._batches.forget)
 
     async def begin(self, connection: Any, rows: Sequence[OutboxRow], send: SendRows) -> RelayRound:
@@ -56,6 +56,11 @@ class RoundCommitter:
 
     async def _finish_two_phase(self, rows: Sequence[OutboxRow]) -> Sequence[OutboxRow]:
         return rows  # they have committed with the lock's transaction
+
+    async def _resume_keyed(self, batch: RelayBatch, send: SendRows) -> Sequence[OutboxRow] | None:
+        if not await self._batches.confirm(batch):
+            return None
+        return await self._finish_keyed(batch, send)
 
     async def _finish_keyed(self, batch: RelayBatch, send: SendRows) -> Sequence[OutboxRow] | None:
         if not (await self._batches.publish(batch, send) and batch.rows):

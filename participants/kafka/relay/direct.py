@@ -308,6 +308,9 @@ class DirectRequests:
                 return await self._write(intent.producer, progress)
             case Step.COMMIT:
                 await self._commit(intent.producer, progress)
+            case Step.CONFIRM_INTENT:
+                exists = await self.intents.confirm(intent.producer.encode())
+                return Reply.DONE if exists else Reply.REFUSED
             case Step.DESCRIBE:
                 return await self._describe(intent.producer, progress)
             case Step.ABORT:

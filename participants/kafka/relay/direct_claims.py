@@ -3,6 +3,9 @@
 It leaves everything unusual to an ordinary round: a backlog, large rows, a row that follows a
 prepared writer, and another relay's unfinished intent.
 
+The request commits before it returns anything large. No timeout ends a backend whose client has
+stopped reading, so it would otherwise keep the relay lock.
+
 An intent records its *origin*: the server, its timeline, the Kafka cluster, the database and the
 xid that wrote it. One of them differs after a dump, a base backup or a clone has been restored.
 """
@@ -91,9 +94,15 @@ WITH first (id, topic, partition, key, value, header_keys, header_values, timest
     SELECT 0, {{intent}}, {{key}}, '{DIRECT_LOG}', convert_to(ids::text, 'UTF8'), ARRAY[{{origin}}]
       FROM summary WHERE outcome = 'claimed'
 )
-SELECT outcome, CASE WHEN outcome = 'claimed' THEN (SELECT json_agg(first) FROM first) END,
-       pg_stat_get_xact_blocks_fetched({{oid:d}}) - current_setting('syncpoint.blocks')::bigint
-  FROM summary"""
+SELECT FROM summary WHERE set_config('syncpoint.claim', json_build_array(
+    outcome, CASE WHEN outcome = 'claimed' THEN (SELECT json_agg(first) FROM first) END,
+    pg_stat_get_xact_blocks_fetched({{oid:d}}) - current_setting('syncpoint.blocks')::bigint
+)::text, false) IS NULL;
+"""
+
+# BEGIN includes the message's earlier statements. It comes last, so that their errors leave no
+# failed transaction open. SHOW holds neither a lock nor a snapshot while it sends the result.
+_COMMIT_AND_REPLY = "BEGIN; COMMIT; SHOW syncpoint.claim; RESET syncpoint.claim"
 
 _IS_RESTORED = f"""
 SELECT header_keys[1] <> {_ORIGIN.format(servers="%(servers)s::text", xid="xmin")}
@@ -148,14 +157,16 @@ def build_claim(
         request += DELETE_WITH_ROWS.format(**names, key=published_key, rows=rows) + ";\n"
     origin = _ORIGIN.format(servers=escape_literal(servers), xid="txid_current() % 4294967296")
     key = escape_literal(producer.encode())
-    return request + _CLAIM.format(**names, rows=rows_max, bytes=MAX_BYTES, key=key, origin=origin)
+    request += _CLAIM.format(**names, rows=rows_max, bytes=MAX_BYTES, key=key, origin=origin)
+    return request + _COMMIT_AND_REPLY
 
 
 def parse_claim(result: Sequence[Sequence[Any]]) -> ClaimResult:
     """Convert the text that a claim returns."""
-    ((outcome, text, blocks),) = result
-    rows = parse_rows([_decode_columns(**row) for row in msgspec.json.decode(text or "[]")])
-    return ClaimResult(ClaimOutcome(outcome), rows, int(blocks))
+    ((text,),) = result
+    outcome, claimed, blocks = msgspec.json.decode(text)
+    rows = parse_rows([_decode_columns(**row) for row in claimed or ()])
+    return ClaimResult(ClaimOutcome(outcome), rows, blocks)
 
 
 async def is_restored(outbox: Outbox, intent: RoundIntent, servers: str) -> bool:

@@ -7,7 +7,8 @@ rows together with their intent.
 Any relay can resolve an intent. It aborts that epoch, which fences the owner, unless the brokers
 show that the commit came first. Four rules keep their answer valid:
 
-1. A transaction begins only after its intent is durable.
+1. A transaction begins or is aborted only after its intent is durable. An intent that is merely
+   visible may be missing from a synchronous standby, which then still has the id's previous one.
 2. A participant has at most one intent, and no relay reads rows while it exists.
 3. A transactional id is used again only after a commit, and after its intent has been deleted.
 4. A claim is sent once. If it fails, its producer is never used, since it may still take effect.
@@ -79,6 +80,8 @@ class Step(Enum):
     WRITE = auto()
     """Send the records, and wait for their acknowledgment."""
     COMMIT = auto()
+    CONFIRM_INTENT = auto()
+    """Wait until the synchronous standbys have an intent that was found in the table."""
     DESCRIBE = auto()
     """Ask the brokers about the transaction. The result is an `IntentStatus`."""
     ABORT = auto()
@@ -95,7 +98,8 @@ class Reply(Enum):
 
     DONE = auto()
     REFUSED = auto()
-    """The brokers did not abort the transaction. It may have committed meanwhile."""
+    """The brokers did not abort the transaction, which may have committed meanwhile. Or the intent
+    that was to be confirmed is gone."""
     FAILED = auto()
     """The request may have taken effect, or may still do so."""
 
@@ -131,7 +135,7 @@ def begin_round(state: DirectState) -> DirectState:
 
 def begin_resolving(state: DirectState, intent: RoundIntent) -> DirectState:
     """Begin to finish an intent that was found in the table, whichever relay stored it."""
-    step = Step.DELETE_ROWS if intent == state.published else Step.DESCRIBE
+    step = Step.DELETE_ROWS if intent == state.published else Step.CONFIRM_INTENT
     return replace(state, step=step, intent=intent)
 
 
@@ -155,6 +159,10 @@ def advance(state: DirectState, result: StepResult) -> DirectState:
             return _record_commit(state)
         case (Step.COMMIT, Reply.FAILED) | (Step.ABORT, Reply.REFUSED):
             return replace(state, step=Step.DESCRIBE)
+        case Step.CONFIRM_INTENT, Reply.DONE:
+            return replace(state, step=Step.DESCRIBE)
+        case Step.CONFIRM_INTENT, Reply.REFUSED:
+            return _end_round(state)
         case Step.DESCRIBE, IntentStatus() as status:
             return replace(state, step=_AFTER_DESCRIBE[status])
         case Step.ABORT | Step.CONFIRM_RESTORE, Reply.DONE:

@@ -3,6 +3,9 @@
 A round needs one unless it deletes its rows in the same two-phase commit that sends them. The
 primary key allows one intent per participant, and no relay reads rows while it exists.
 
+A commit whose wait for a synchronous standby was interrupted is visible, but a failover can lose
+it. A relay therefore confirms an intent that it has found, before it acts on it in Kafka.
+
 | column | in a round of `batches` | in a round of `direct` |
 |---|---|---|
 | `participant`, `id` | `intent_participant(name)`, 0 | the same |
@@ -21,6 +24,7 @@ from typing import Any
 import msgspec
 
 from syncpoint.coordinator import Coordinator
+from syncpoint.coordinator.stores.postgresql.sql import EMIT_MESSAGE, SYNCHRONOUS
 from syncpoint.coordinator.transaction.transaction import as_running
 
 from ..outbox.outbox import (
@@ -53,6 +57,9 @@ VALUES (0, %(intent)s, %(key)s, %(log)s, %(ids)s) RETURNING id
 _SELECT = f"""
 SELECT topic, key, value, extract(epoch FROM clock_timestamp() - created_at)::float8
   FROM {TABLE} WHERE participant = %(intent)s AND id = 0
+"""
+_NEEDS_STANDBY = f"""
+SELECT {SYNCHRONOUS} FROM {TABLE} WHERE participant = %(intent)s AND id = 0 AND topic = %(key)s
 """
 DELETE_WITH_ROWS = """\
 WITH intent AS (
@@ -99,6 +106,23 @@ class IntentTable:
         ids = msgspec.json.encode([row.id for row in batch.rows])
         parameters = {**self._names, "key": batch.key, "log": batch.log.encode(), "ids": ids}
         await fetch_rows(connection, _INSERT, parameters)
+
+    async def confirm(self, key: str) -> bool:
+        """Wait until the synchronous standbys have the intent. Return False if it is gone.
+
+        One transaction reads and waits, since a failover between two would prove nothing.
+
+        Raises:
+            TransactionError: No standby has confirmed the intent.
+        """
+        async with self._coordinator.transaction(propagation="requires_new") as transaction:
+            as_running(transaction).mark_internal()
+            connection = await self._outbox.connect()
+            with self._outbox.translate_errors():
+                found = await fetch_rows(connection, _NEEDS_STANDBY, {**self._names, "key": key})
+                if found == [(True,)]:
+                    await fetch_rows(connection, f"SELECT {EMIT_MESSAGE} IS NULL", {})
+        return bool(found)
 
     async def delete(self, key: str, published_ids: Sequence[int]) -> None:
         """Delete the intent and these rows in one transaction, unless the intent is gone."""

@@ -55,6 +55,7 @@ ROUND_POINTS = [
     *product(map(":".join, product(("claim", "write", "commit"), SIDES)), (1, 3)),
 ]
 RESOLVING_STEPS = {
+    "confirm_intent": "commit:after",
     "describe": "commit:after",
     "abort": "commit:before",
     "delete_intent": "commit:before",

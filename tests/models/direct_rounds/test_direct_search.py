@@ -9,7 +9,7 @@ from syncpoint.participants.kafka.relay import direct_protocol as protocol
 from syncpoint.participants.kafka.relay.direct_protocol import IntentStatus, Reply, Step
 from tests.models.direct_rounds.world import Bounds, DirectWorld, Table
 from tests.models.exhaustive.search import search
-from tests.support.marks import long
+from tests.support.marks import long, long_except
 
 
 @pytest.mark.parametrize(
@@ -18,6 +18,9 @@ from tests.support.marks import long
         (1, Bounds(faults=1)),
         (2, Bounds(relays=1, rows=3, faults=1)),
         (1, Bounds(relays=1, faults=1, restores=True)),
+        (2, Bounds(relays=1, rows=3, faults=1, failovers=True)),
+        long(1, Bounds(faults=1, failovers=True)),
+        long(1, Bounds(relays=1, faults=2, failovers=True)),
         long(1, Bounds(relays=1, faults=2, restores=True)),
         long(1, Bounds(rows=1, faults=2)),
         long(2, Bounds(relays=1, rows=3, faults=2)),
@@ -105,3 +108,24 @@ def test_search_finds_planted_bug(monkeypatch, bug):
     monkeypatch.setattr(protocol, "PRODUCER_COUNT", 1)
     BUGS[bug](monkeypatch)
     assert search(DirectWorld(Bounds(faults=1))).violation is not None
+
+
+FAILOVER_BUGS = {
+    "a visible intent counts as confirmed": plant_transition(
+        Step.CONFIRM_INTENT, Reply.FAILED, continue_with(Step.DESCRIBE)
+    ),
+    "the promoted standby confirms an intent that it lacks": plant_transition(
+        Step.CONFIRM_INTENT, Reply.REFUSED, continue_with(Step.DESCRIBE)
+    ),
+    "an unconfirmed claim succeeds": lambda monkeypatch: monkeypatch.setattr(
+        DirectWorld, "perform", DirectWorld.execute
+    ),
+}
+
+
+@pytest.mark.parametrize("bug", long_except(list(FAILOVER_BUGS), "an unconfirmed claim succeeds"))
+def test_search_finds_planted_bug_after_a_failover(monkeypatch, bug):
+    monkeypatch.setattr(protocol, "PRODUCER_COUNT", 1)
+    FAILOVER_BUGS[bug](monkeypatch)
+    result = search(DirectWorld(Bounds(faults=1, failovers=True)))
+    assert "the standby is promoted" in result.format_trace()

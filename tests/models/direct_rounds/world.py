@@ -3,6 +3,9 @@
 Any request can take effect and lose its response, or arrive at any later time, or never. There are
 no clocks, so a relay may also resolve an intent whose owner is still running. The brokers follow
 KIP-890; `integration/kafka/test_direct_faults.py` runs the same cases on real ones.
+
+While the synchronous standby is cut off, a request that writes fails, but every relay sees its
+changes. The standby then either catches up, or is promoted without them.
 """
 
 from __future__ import annotations
@@ -21,7 +24,8 @@ from syncpoint.participants.kafka.relay.direct_protocol import (
 from tests.models.simulation.checkers import Violation
 
 PRODUCER_ID = 7
-WRITING_STEPS = set(Step) - {Step.CREATE_PRODUCER, Step.DESCRIBE, Step.CONFIRM_RESTORE}
+READING_STEPS = {Step.CONFIRM_INTENT, Step.DESCRIBE, Step.CONFIRM_RESTORE}
+WRITING_STEPS = set(Step) - READING_STEPS - {Step.CREATE_PRODUCER}
 
 
 class Bounds(NamedTuple):
@@ -30,12 +34,19 @@ class Bounds(NamedTuple):
     faults: int = 2
     restores: bool = False
     """Whether the database may be restored from a backup. Rows may then be published twice."""
+    failovers: bool = False
+    """Whether the synchronous standby may be cut off."""
 
 
 class Table(NamedTuple):
     rows: tuple[int, ...] = ()
     intent: RoundIntent | None = None
     is_intent_restored: bool = False
+
+
+class CutOffStandby(NamedTuple):
+    table: Table
+    inserted: int
 
 
 class TransactionalId(NamedTuple):
@@ -56,6 +67,7 @@ class State(NamedTuple):
     """The senders' states, which determine their requests."""
     backup: Table | None = None
     is_restored: bool = False
+    standby: CutOffStandby | None = None
 
     def find_id(self, producer):
         relay, number = map(int, producer.transactional_id.split("-"))
@@ -105,6 +117,8 @@ class DirectWorld:
             raise Violation("I1", f"rows {lost} are lost")
         if not state.is_restored and state.topic != tuple(range(1, len(state.topic) + 1)):
             raise Violation("I1", f"the topic has {state.topic}")
+        if phantoms := {row for row in state.topic if row > state.inserted}:
+            raise Violation("I1", f"rows {phantoms} were published, but a failover lost them")
         return state
 
     def is_end(self, state):
@@ -134,6 +148,10 @@ class DirectWorld:
                 yield ("markers of", producer), state.with_id(producer, completed)
             elif each.state == "Ongoing" and state.is_restored and not _is_used(state, producer):
                 yield ("timeout of", producer), self._abort(state, producer)[0]
+        if state.standby is not None:
+            connected = state._replace(standby=None)
+            yield ("the standby catches up",), connected
+            yield ("the standby is promoted",), connected._replace(**state.standby._asdict())
         for sender in state.late:
             rest = state._replace(late=state.late - {sender})
             yield ("late", sender), self.perform(rest, sender)[0]
@@ -193,6 +211,9 @@ class DirectWorld:
                 yield ("timeout of", producer), self._abort(state, producer)[0]
             elif each.state.startswith("Complete"):
                 yield ("expiry of", producer), state.with_id(producer, None)
+        if self.bounds.failovers and state.standby is None:
+            standby = CutOffStandby(state.table, state.inserted)
+            yield ("the standby is cut off",), state._replace(standby=standby)
         if self.bounds.restores and not state.is_restored:
             yield from self._back_up_or_restore(state)
 
@@ -213,6 +234,12 @@ class DirectWorld:
 
     def perform(self, state, relay):
         """Return the state after a relay's request, and its result, or None if it must wait."""
+        following, result = self.execute(state, relay)
+        is_unconfirmed = state.standby is not None and following.table != state.table
+        return following, Reply.FAILED if is_unconfirmed else result
+
+    def execute(self, state, relay):
+        """Like `perform`, without the wait for the standby that follows a change of the table."""
         intent = relay.intent
         match relay.step:
             case Step.CLAIM:
@@ -221,6 +248,10 @@ class DirectWorld:
                 return self._write(state, intent.producer, intent.ids)
             case Step.COMMIT:
                 return self._commit(state, intent.producer)
+            case Step.CONFIRM_INTENT:
+                if state.table.intent != intent:
+                    return state, Reply.REFUSED
+                return state, Reply.DONE if state.standby is None else Reply.FAILED
             case Step.DESCRIBE:
                 found = state.find_id(intent.producer)
                 if found is None:
