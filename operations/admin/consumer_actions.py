@@ -50,6 +50,11 @@ RESULT_PATIENCE = 10.0
 OBSTACLE_PATIENCE = 3.0
 """The same for the first result, if the preview has found an obstacle. That may be a rebalance."""
 
+_SUPERSEDED_FIX = (
+    "discard those, or retry with --include-superseded (`include_superseded` in the API, or the "
+    "checkbox on a dead letter's page), which can overwrite the work of later records"
+)
+
 Verdict = tuple[ExitCode, str]
 """An exit code, and a message without application data."""
 Progress = Callable[[int, int], None]
@@ -93,6 +98,8 @@ class _DeadLetterAction(GroupAction):
         self._changed = 0
         self._failed = 0
         self._gone = 0
+        self._superseded = 0
+        """The selected dead letters that the retry itself has left out."""
 
     async def preview(self) -> Verdict:
         self._selection = found = await self._letters.select(self._ids)
@@ -100,14 +107,18 @@ class _DeadLetterAction(GroupAction):
             return ExitCode.NOT_FOUND, describe_missing_letters(self._group, missing)
         if not found.ids:
             return ExitCode.NOT_FOUND, f"group {self._group} has no dead letters"
-        return ExitCode.OK, (
+        return ExitCode.OK, self._describe_change()
+
+    def _describe_change(self) -> str:
+        found = self._selection
+        return (
             f"{self._verb} {self._describe_selection()}, from {_join_counts(found.topics)}, "
             f"with {_join_counts(found.error_types)}"
         )
 
     async def apply(self, progress: Progress) -> Verdict:
         ids = self._selection.ids
-        while (finished := self._changed + self._failed + self._gone) < len(ids):
+        while (finished := self._changed + self._failed + self._gone + self._superseded) < len(ids):
             progress(finished, len(ids))
             try:
                 await self._apply_from(finished)
@@ -160,16 +171,80 @@ class _DeadLetterAction(GroupAction):
         return "; ".join(parts)
 
 
-class RetryDeadLetters(_DeadLetterAction):
-    """Runs the group's declared handler on dead letters, oldest first."""
+class _RetryAction(_DeadLetterAction):
+    """A retry, which leaves out the dead letters that are or may be superseded.
+
+    `preview` returns NEEDS_ATTENTION if that leaves none. `include_superseded` retries them too.
+    """
 
     _verb = "retry"
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        events: Kafka,
+        group: str,
+        ids: Sequence[int] | None,
+        *,
+        include_superseded: bool = False,
+    ) -> None:
+        super().__init__(coordinator, events, group, ids)
+        self._include_superseded = include_superseded
+        self._left_out = 0
+        """The dead letters that the preview has left out of the selection."""
+
+    async def preview(self) -> Verdict:
+        code, change = await super().preview()
+        if code:
+            return code, change
+        states = await self._letters.supersession.preview(self._selection.ids)
+        others = [letter_id for letter_id, state in states.items() if not state.needs_choice]
+        count = len(states) - len(others)
+        if not count:
+            return code, change
+        if self._include_superseded:
+            return code, f"{change}, including {_describe_superseded(count)}"
+        self._left_out = count
+        self._selection = await self._letters.select(others)
+        if not self._selection.ids:
+            return ExitCode.NEEDS_ATTENTION, (
+                f"nothing is left to retry in group {self._group} without "
+                f"{_describe_superseded(count)}. Fix: {_SUPERSEDED_FIX}"
+            )
+        return code, f"{self._describe_change()}, and leave out {_describe_superseded(count)}"
+
+    async def apply(self, progress: Progress) -> Verdict:
+        code, message = await self._retry(progress)
+        if count := self._count_superseded():
+            message += f"; left out {_describe_superseded(count)}: {_SUPERSEDED_FIX}"
+            return code or ExitCode.PENDING, message
+        return code, message
+
+    async def _retry(self, progress: Progress) -> Verdict:
+        return await super().apply(progress)
+
+    def _count_superseded(self) -> int:
+        return self._left_out + self._superseded
+
+    def to_json(self) -> dict[str, Any]:
+        return super().to_json() | {"superseded": self._count_superseded()}
+
+
+class RetryDeadLetters(_RetryAction):
+    """Runs the group's declared handler on dead letters, oldest first."""
+
     _past_tense = "handled"
 
     def __init__(
-        self, coordinator: Coordinator, events: Kafka, group: str, ids: Sequence[int] | None
+        self,
+        coordinator: Coordinator,
+        events: Kafka,
+        group: str,
+        ids: Sequence[int] | None,
+        *,
+        include_superseded: bool = False,
     ) -> None:
-        super().__init__(coordinator, events, group, ids)
+        super().__init__(coordinator, events, group, ids, include_superseded=include_superseded)
         declared = _find_declared(coordinator, events, group)
         self._runner = declared.consumer._handlers
         self._handler = declared.handler
@@ -184,16 +259,21 @@ class RetryDeadLetters(_DeadLetterAction):
 
     async def _apply_from(self, index: int) -> None:
         letter_id = self._selection.ids[index]
-        match await self._letters.retry(letter_id, self._runner, self._handler):
+        outcome = await self._letters.retry(
+            letter_id, self._runner, self._handler, include_superseded=self._include_superseded
+        )
+        match outcome:
             case DeadLetterOutcome.HANDLED:
                 self._count_changed([letter_id])
             case DeadLetterOutcome.FAILED:
                 self._failed += 1
+            case DeadLetterOutcome.SUPERSEDED:
+                self._superseded += 1
             case DeadLetterOutcome.GONE:
                 self._gone += 1
 
 
-class RequestRetry(_DeadLetterAction):
+class RequestRetry(_RetryAction):
     """Asks the group's running members to retry the dead letters with `ids`, or all for None.
 
     It needs no handler. `preview` returns NOT_FOUND like the other actions, and NEEDS_ATTENTION
@@ -205,13 +285,18 @@ class RequestRetry(_DeadLetterAction):
     `to_json` has `requested`, which counts both kinds, and `obstacle`.
     """
 
-    _verb = "retry"
     _past_tense = "requested the retry of"
 
     def __init__(
-        self, coordinator: Coordinator, events: Kafka, group: str, ids: Sequence[int] | None
+        self,
+        coordinator: Coordinator,
+        events: Kafka,
+        group: str,
+        ids: Sequence[int] | None,
+        *,
+        include_superseded: bool = False,
     ) -> None:
-        super().__init__(coordinator, events, group, ids)
+        super().__init__(coordinator, events, group, ids, include_superseded=include_superseded)
         self._events = events
         self._obstacle = ""
 
@@ -225,13 +310,15 @@ class RequestRetry(_DeadLetterAction):
         self._obstacle = await find_member_obstacle(self._events, self._group, topics)
         return code, self._add_obstacle(f"ask a running member to {change}")
 
-    async def apply(self, progress: Progress) -> Verdict:
-        code, message = await super().apply(progress)
+    async def _retry(self, progress: Progress) -> Verdict:
+        code, message = await super()._retry(progress)
         return code, message if code else self._add_obstacle(message)
 
     async def _apply_from(self, index: int) -> None:
         page = self._selection.ids[index : index + PAGE_ROWS]
-        requested = await self._letters.requests.add(page)
+        requested = await self._letters.requests.add(
+            page, include_superseded=self._include_superseded
+        )
         self._count_changed(requested)
         self._gone += len(page) - len(requested)
 
@@ -247,14 +334,23 @@ class AwaitRequestedRetry(RequestRetry):
     """Requests the retries, and waits for their results as long as the members make progress."""
 
     def __init__(
-        self, coordinator: Coordinator, events: Kafka, group: str, ids: Sequence[int] | None
+        self,
+        coordinator: Coordinator,
+        events: Kafka,
+        group: str,
+        ids: Sequence[int] | None,
+        *,
+        include_superseded: bool = False,
     ) -> None:
-        super().__init__(coordinator, events, group, ids)
+        super().__init__(coordinator, events, group, ids, include_superseded=include_superseded)
         self._results: Counter[RetryState | None] = Counter()
         """The number of finished requests by state. None means that a command took the letter."""
 
-    async def apply(self, progress: Progress) -> Verdict:
-        code, message = await super().apply(progress)
+    def _count_superseded(self) -> int:
+        return self._left_out + self._results[RetryState.SKIPPED]
+
+    async def _retry(self, progress: Progress) -> Verdict:
+        code, message = await super()._retry(progress)
         if code:
             return code, message
         try:
@@ -321,7 +417,8 @@ class AwaitRequestedRetry(RequestRetry):
         gone = max(self._results[None], self._gone)
         done = self._results[RetryState.HANDLED]
         failed = self._results[RetryState.FAILED]
-        waiting = self._changed + self._gone - gone - done - failed
+        skipped = self._results[RetryState.SKIPPED]
+        waiting = self._changed + self._gone - gone - done - failed - skipped
         counts = {"done": done, "failed": failed, "gone": gone, "waiting": waiting}
         return super().to_json() | counts
 
@@ -437,7 +534,7 @@ class RemoveTopic(RemoveGroup):
 
 def open_dead_letters(coordinator: Coordinator, events: Kafka, group: str) -> DeadLetters:
     """Return access to a group's dead letters, without needing its handler."""
-    return DeadLetters(_open_database(coordinator, events), events.name, group)
+    return DeadLetters(_open_database(coordinator, events), events, group)
 
 
 def describe_missing_letters(group: str, ids: Sequence[int]) -> str:
@@ -464,6 +561,10 @@ def _find_declared(coordinator: Coordinator, events: Kafka, group: str) -> Decla
 
 def _format_listing_command(group: str) -> str:
     return f"`{format_command('consumers', 'dead-letters', group)}`"
+
+
+def _describe_superseded(count: int) -> str:
+    return f"{count:,} that {'is' if count == 1 else 'are'} or may be superseded"
 
 
 def _join_counts(counts: Counter[str]) -> str:

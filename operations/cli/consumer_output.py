@@ -14,6 +14,7 @@ from syncpoint.coordinator.engine.statistics.consumers import (
     DeadLetterSummary,
     GroupStatus,
     PartitionStatus,
+    Supersession,
     format_group_command,
 )
 from syncpoint.coordinator.errors import one_line
@@ -81,11 +82,17 @@ def print_dead_letters(letters: Sequence[DeadLetterSummary], *, has_more: bool) 
         error = f"{each.error_type}: {message}" if message else each.error_type
         table.add_row(str(each.id), key, *origin, stored, error)
     print_table(stdout_console(), table, wrap_last=True)
+    for state in Supersession:
+        ids = [str(each.id) for each in letters if each.supersession is state]
+        if ids and state.explanation:
+            print_line(f"{'Id' if len(ids) == 1 else 'Ids'} {', '.join(ids)}. {state.explanation}")
     if has_more:
         print_line(f"There are more: continue with --after {letters[-1].id}.")
 
 
-def print_dead_letter(letter_id: int, letter: StoredDeadLetter, *, as_json: bool) -> None:
+def print_dead_letter(
+    letter_id: int, letter: StoredDeadLetter, supersession: Supersession, *, as_json: bool
+) -> None:
     """Print a dead letter's record and traceback, with their secrets masked."""
     from syncpoint.participants.kafka.consumer.masking import RecordMasker  # needs aiokafka
 
@@ -107,11 +114,14 @@ def print_dead_letter(letter_id: int, letter: StoredDeadLetter, *, as_json: bool
                 "headers": headers,
                 "error_type": letter.error_type,
                 "error": letter.error,
+                "supersession": supersession.value,
             }
         )
         return
     origin = f"{record.topic}/{record.partition} at offset {record.offset}"
     print_line(f"Dead letter {letter_id}, from {origin}")
+    if supersession.explanation:
+        print_line(supersession.explanation)
     _print_field("Key", key)
     _print_field("Value", value)
     for name, text in headers:

@@ -166,10 +166,12 @@ async def _stream_dead_letters(
     events: Kafka, group: str, payloads: Payloads, after: int, limit: int
 ) -> AsyncIterator[DeadLetterSummary]:
     from syncpoint.participants.kafka.consumer.letter_reader import DeadLetterReader
+    from syncpoint.participants.kafka.consumer.supersession import SupersessionSearch
 
     reader = DeadLetterReader(events, group, payloads)
+    search = SupersessionSearch(events, group)
     while limit and (page := await reader.list_page(after, min(limit, JSON_PAGE_ROWS))):
-        for letter in page:
+        for letter in await search.annotate(page):
             yield letter
         after = page[-1].id
         limit -= len(page)
@@ -179,12 +181,13 @@ def _show_dead_letter(events: Kafka, group: str, letter_id: int, options: Common
     from ..admin.consumer_actions import describe_missing_letters, open_dead_letters
 
     coordinator = options.load_with_existing_log()
-    read = partial(open_dead_letters(coordinator, events, group).read, letter_id)
-    letter = asyncio.run(_run_open(coordinator, read))
+    letters = open_dead_letters(coordinator, events, group)
+    letter = asyncio.run(_run_open(coordinator, partial(letters.read, letter_id)))
     if letter is None:
         message = describe_missing_letters(group, [letter_id])
         return _report(group, ExitCode.NOT_FOUND, message, options)
-    output.print_dead_letter(letter_id, letter, as_json=options.json)
+    supersession = asyncio.run(letters.supersession.preview([letter_id]))[letter_id]
+    output.print_dead_letter(letter_id, letter, supersession, as_json=options.json)
     return ExitCode.OK
 
 
@@ -203,6 +206,13 @@ def retry(
     yes: YesOption = False,
     options: CommonOptions,
     participant: ParticipantOption = None,
+    include_superseded: Annotated[
+        bool,
+        typer.Option(
+            "--include-superseded",
+            help="Also retry those that could overwrite the work of a later record.",
+        ),
+    ] = False,
 ) -> int:
     """Run a group's handler on dead letters, oldest first, and delete those that succeed.
 
@@ -211,8 +221,12 @@ def retry(
     process, and the sagas that it starts are enqueued for a worker. Safe to repeat, and to run
     while consumers are running.
 
-    Exits 0, 1 when an outage stopped it or you declined, 3 when some failed again or are still
-    waiting, 4 when the table of requests is missing, 5 when there is no such dead letter.
+    A dead letter is superseded if the group has handled a later record with its key. It is left
+    out, and so is one for which Kafka can no longer tell.
+
+    Exits 0, 1 when an outage stopped it or you declined, 3 when some failed again, are left out or
+    are still waiting, 4 when all are left out or the table of requests is missing, 5 when there is
+    no such dead letter.
     """
     selected = _select_ids(ids, everything)
     coordinator = options.load_with_existing_log()
@@ -221,7 +235,9 @@ def retry(
     from ..admin.consumer_actions import AwaitRequestedRetry, RetryDeadLetters
 
     create_action = AwaitRequestedRetry if options.application is None else RetryDeadLetters
-    action = create_action(coordinator, events, group, selected)
+    action = create_action(
+        coordinator, events, group, selected, include_superseded=include_superseded
+    )
     return _run_action(action, group, options, dry_run=dry_run, asks=everything and not yes)
 
 

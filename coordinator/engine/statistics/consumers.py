@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from enum import StrEnum
 from typing import Literal
 
 import msgspec
@@ -94,6 +95,45 @@ class GroupStatus(msgspec.Struct, frozen=True):
         return [each for each in self.partitions if each.failure]
 
 
+class Supersession(StrEnum):
+    """Whether a group has handled a later record with a dead letter's key.
+
+    It is `unknown` if Kafka no longer has the records that would tell, and `unchecked` if they
+    could not be read in time.
+    """
+
+    NONE = "none"
+    SUPERSEDED = "superseded"
+    UNKNOWN = "unknown"
+    UNCHECKED = "unchecked"
+
+    @property
+    def needs_choice(self) -> bool:
+        """Whether a retry leaves the dead letter out, unless an operator includes it."""
+        return self in (Supersession.SUPERSEDED, Supersession.UNKNOWN)
+
+    @property
+    def explanation(self) -> str:
+        """A sentence for operators, or "" for `NONE`."""
+        return _EXPLANATIONS.get(self, "")
+
+
+_EXPLANATIONS = {
+    Supersession.SUPERSEDED: (
+        "Superseded: the group has handled or discarded a later record with this key, and a retry "
+        "could overwrite its work."
+    ),
+    Supersession.UNKNOWN: (
+        "May be superseded: Kafka no longer has this record, or the group's offsets or the topic's "
+        "partitions have changed. A retry could overwrite the work of a later record with this key."
+    ),
+    Supersession.UNCHECKED: (
+        "Not checked for later records with this key, because they could not be read in time. A "
+        "retry checks that first."
+    ),
+}
+
+
 class DeadLetterSummary(msgspec.Struct, frozen=True):
     """A dead letter. `key` and `message` are masked and shortened, and only operators get them.
 
@@ -109,6 +149,7 @@ class DeadLetterSummary(msgspec.Struct, frozen=True):
     key: str | None = None
     message: str = ""
     is_withheld: bool = False
+    supersession: Supersession = Supersession.UNCHECKED
 
 
 class DeadLetterRecord(msgspec.Struct, frozen=True, kw_only=True):

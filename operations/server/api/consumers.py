@@ -33,14 +33,17 @@ if TYPE_CHECKING:
 PAGE_SIZE = 50
 MAX_PAGE_BYTES = 2**22
 """The size of the records that one request masks for their keys. A reload continues."""
+SEARCH_SECONDS = 2.0
+"""How long a page searches for the records that supersede its dead letters. A reload continues."""
 
 GroupState = Literal["stopped", "stuck", "failing", "unknown", "overdue", "behind", "up to date"]
 LetterId = Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)]
-RetryStateName = Literal["waiting", "done", "failed"]
+RetryStateName = Literal["waiting", "done", "failed", "skipped"]
 _RETRY_STATES: dict[str, RetryStateName] = {
     "waiting": "waiting",
     "handled": "done",
     "failed": "failed",
+    "skipped": "skipped",
 }
 
 
@@ -82,6 +85,7 @@ class RetryProgress(msgspec.Struct, frozen=True):
     """The number of a group's retry requests in each state. Finished ones count for about an hour.
 
     `refusal` says why no request can be stored, and `obstacle` why no member performs some.
+    `skipped` counts those whose dead letter was, or may have been, superseded.
     """
 
     waiting: int = 0
@@ -89,6 +93,7 @@ class RetryProgress(msgspec.Struct, frozen=True):
     failed: int = 0
     refusal: str = ""
     obstacle: str = ""
+    skipped: int = 0
 
 
 class ConsumerList(msgspec.Struct, frozen=True):
@@ -173,7 +178,8 @@ async def _read_page(
             letters = await list_dead_letters(index.events, index.group, query.after, PAGE_SIZE + 1)
         ids = [letter.id for letter in letters]
     after = ids[PAGE_SIZE - 1] if len(ids) > PAGE_SIZE else None
-    return letters[:PAGE_SIZE], after, await read_states(index, ids[:PAGE_SIZE])
+    letters = await index.supersession.annotate(letters[:PAGE_SIZE], SEARCH_SECONDS)
+    return letters, after, await read_states(index, ids[:PAGE_SIZE])
 
 
 async def read_retries(index: ErrorIndex) -> RetryProgress:
@@ -183,9 +189,12 @@ async def read_retries(index: ErrorIndex) -> RetryProgress:
     async def read() -> RetryProgress:
         found = await retry_status.summarize_retries(index.events, index.group)
         counts = found.waiting, found.handled, found.failed
-        return RetryProgress(*counts, found.refusal, found.obstacle)
+        return RetryProgress(*counts, found.refusal, found.obstacle, found.skipped)
 
-    return await index.share("retries", read, lambda each: each.waiting + each.done + each.failed)
+    def count_rows(found: RetryProgress) -> int:
+        return found.waiting + found.done + found.failed + found.skipped
+
+    return await index.share("retries", read, count_rows)
 
 
 async def read_states(index: ErrorIndex, ids: Sequence[int]) -> dict[int, RetryStateName]:

@@ -36,23 +36,26 @@ _RELOAD = "reload the group's page and decide based on the current state"
 _CONSEQUENCES = {
     "retry": (
         "The handler's work and the deletion of the dead letter commit in one transaction.",
-        "Newer records with the same key may have been handled already.",
         "If the handler fails again, the dead letter stays, with its new error.",
     ),
     "discard": ("The handler does not run, and the record is deleted. This cannot be undone.",),
 }
+_LEAVES_OUT = "It is left out if the group has handled a later record with its key by then."
+_OVERWRITES = "It can overwrite the work of a later record with the same key."
 
 
 class DeadLetterRequest(ActionRequest, frozen=True, kw_only=True):
     """Request to act on the dead letter `id` of the group `name`, or on all that have `error`.
 
     `name` is `participant/group`, and `error` is from the group's `errors`. Only those that the dry
-    run found are affected, unless their error has changed.
+    run found are affected, unless their error has changed. A retry leaves out those that are or
+    may be superseded, unless `include_superseded` is true in the dry run and in its confirmation.
     """
 
     name: str
     id: LetterId | None = None
     error: str = ""
+    include_superseded: bool = False
 
     @property
     def about(self) -> str:
@@ -64,7 +67,8 @@ class DeadLetterResult(ActionResult, frozen=True, kw_only=True):
     """Result of an action on `matching` dead letters. `page` shows how a retry proceeds.
 
     `skipped` counts those that were gone or had another error by the time of the confirmation.
-    `affected` has the first ids. `message` is that of their error.
+    `affected` has the first ids. `message` is that of their error. `superseded` counts those that
+    a retry leaves out, because they are or may be superseded.
     """
 
     matching: int
@@ -72,6 +76,7 @@ class DeadLetterResult(ActionResult, frozen=True, kw_only=True):
     skipped: int = 0
     affected: Sequence[str] = ()
     message: str = ""
+    superseded: int = 0
 
     @property
     def audit_targets(self) -> Sequence[str]:
@@ -91,7 +96,8 @@ async def act_on_dead_letters(
     events, group = find_group(poller, request.name)
     index = poller.dead_letters.open_index(events, group)
     ids, digest, message = await _find_targets(index, request)
-    scope = compute_digest(verb, request.name, request.id, digest)
+    includes = request.include_superseded
+    scope = compute_digest(verb, request.name, request.id, digest, includes)
     skipped = 0
     if not request.dry_run:
         previewed = _parse_version(request.version, scope)
@@ -102,13 +108,19 @@ async def act_on_dead_letters(
 
     from ...admin.consumer_actions import DiscardDeadLetters, RequestRetry  # needs aiokafka
 
-    action_type = RequestRetry if verb == "retry" else DiscardDeadLetters
-    action = action_type(coordinator, events, group.group, ids)
+    action: RequestRetry | DiscardDeadLetters
+    consequences: Sequence[str] = _CONSEQUENCES[verb]
+    if verb == "retry":
+        action = RequestRetry(coordinator, events, group.group, ids, include_superseded=includes)
+        consequences = [*consequences, _OVERWRITES if includes else _LEAVES_OUT]
+    else:
+        action = DiscardDeadLetters(coordinator, events, group.group, ids)
     with _translate_driver_errors():
         code, said = await action.preview()
     if code:
         detail, _, fix = said.partition(". Fix: ")
         raise HTTPProblem(409, detail, fix or _RELOAD)
+    superseded = action.to_json().get("superseded", 0)
     page = get_consumer_page(request.name)
     if request.id is not None and (request.dry_run or verb == "retry"):
         page = get_dead_letter_page(request.name, request.id)
@@ -116,11 +128,12 @@ async def act_on_dead_letters(
         return DeadLetterResult(
             dry_run=True,
             said=f"this would {said}",
-            consequences=_CONSEQUENCES[verb],
+            consequences=consequences,
             version=_build_version(ids, scope),
             matching=len(ids),
             page=page,
             message=message,
+            superseded=superseded,
         )
     try:
         with _translate_driver_errors():
@@ -136,6 +149,7 @@ async def act_on_dead_letters(
         matching=len(ids) + skipped,
         page=page,
         skipped=skipped,
+        superseded=superseded,
         affected=action.list_affected(),
     )
 

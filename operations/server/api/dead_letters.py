@@ -12,6 +12,7 @@ from syncpoint.coordinator.engine.statistics.consumers import DeadLetterRecord, 
 from ..errors import HTTPProblem
 from ..monitor.poller import ClusterPoller
 from .consumers import (
+    SEARCH_SECONDS,
     LetterId,
     RetryProgress,
     RetryStateName,
@@ -63,6 +64,8 @@ async def show_dead_letter(
             state = (await read_states(index, [query.id])).get(query.id)
             if state != "done":
                 raise report_missing_letter(query.name, query.id)
+        if letter is not None:
+            (letter,) = await index.supersession.annotate([letter], SEARCH_SECONDS)
         names_participant = len(poller.consumers.outboxes) > 1
         return DeadLetterResponse(
             name=query.name,

@@ -105,11 +105,13 @@ class ErrorIndex:
     def __init__(self, events: Kafka, group: str, payloads: Payloads) -> None:
         # The import needs aiokafka.
         from syncpoint.participants.kafka.consumer.letter_reader import DeadLetterReader
+        from syncpoint.participants.kafka.consumer.supersession import SupersessionSearch
 
         self.events = events
         self.group = group
         self.payloads = payloads
         self.reader = DeadLetterReader(events, group, payloads)
+        self.supersession = SupersessionSearch(events, group)
         self.used_at = 0.0
         self._task: asyncio.Task[None] | None = None
         self._reads: dict[Hashable, asyncio.Task[Any]] = {}

@@ -11,6 +11,7 @@ A handler's work and the group's position commit in one transaction. In reading 
 - `handlers` runs the application's code in a transaction, and `failures` classifies its errors.
 - `dead_letters` keeps the records that were given up. `retry_requests` stores an operator's wish to
   retry them, `requested_retries` performs that in a member, and `retry_status` reads the result.
+- `supersession` finds later records with a dead letter's key, and `retry_guard` stops its retry.
 """
 
 from __future__ import annotations

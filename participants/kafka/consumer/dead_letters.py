@@ -21,12 +21,15 @@ from syncpoint.coordinator.transaction.retries import backoff_delay
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
 from ..outbox.consumer_tables import OF_GROUP
+from ..participant import Kafka
 from .database import ConsumerDatabase, finish_work
 from .failures import is_outage, is_record_failure, name_failure, should_retry
 from .handlers import HandlerRunner, RecordHandler
 from .masking import RecordMasker, mask_stored_error, to_ascii
+from .retry_guard import DeadLetterSuperseded, RetryGuard
 from .retry_requests import RetryRequests
 from .stored_errors import decode_error, encode_error
+from .supersession import SupersessionSearch
 
 PAGE_ROWS = 5000
 MAX_RETRY_ATTEMPTS = 4
@@ -71,11 +74,12 @@ class DeadLetterGone(TransactionAborted):
 class DeadLetters:
     """The dead letters of one consumer group."""
 
-    def __init__(self, database: ConsumerDatabase, participant: str, group: str) -> None:
+    def __init__(self, database: ConsumerDatabase, events: Kafka, group: str) -> None:
         self._database = database
         self._group = group
-        self._key = participant, group
-        self.requests = RetryRequests(database, participant, group)
+        self._key = events.name, group
+        self.requests = RetryRequests(database, events.name, group)
+        self.supersession = SupersessionSearch(events, group)
 
     async def store(
         self, record: ConsumerRecord, error: Exception, transaction: RunningTransaction
@@ -152,8 +156,24 @@ class DeadLetters:
         if not await self._database.write(transaction, _DELETE + padding, *self._key, letter_id):
             raise DeadLetterGone
 
+    def create_guard(
+        self,
+        letter_id: int,
+        record: ConsumerRecord,
+        include_superseded: bool,
+        own_claim: int | None = None,
+    ) -> RetryGuard:
+        """Return the checks for one attempt at a dead letter."""
+        context = self._database, self.supersession, self._key
+        return RetryGuard(*context, letter_id, record, include_superseded, own_claim)
+
     async def retry(
-        self, letter_id: int, runner: HandlerRunner, handle: RecordHandler
+        self,
+        letter_id: int,
+        runner: HandlerRunner,
+        handle: RecordHandler,
+        *,
+        include_superseded: bool = False,
     ) -> DeadLetterOutcome:
         """Handle a dead letter and delete it in one transaction, or else store its new error.
 
@@ -161,29 +181,34 @@ class DeadLetters:
         """
         for attempt in range(1, MAX_RETRY_ATTEMPTS):
             try:
-                return await self._attempt_retry(letter_id, runner, handle)
+                return await self._attempt_retry(letter_id, runner, handle, include_superseded)
             except Exception as error:
                 # After an unknown outcome, a missing row would not tell which command deleted it.
                 if isinstance(error, OutcomeUnknown) or not should_retry(error):
                     raise
             await asyncio.sleep(backoff_delay(attempt))
-        return await self._attempt_retry(letter_id, runner, handle)
+        return await self._attempt_retry(letter_id, runner, handle, include_superseded)
 
     async def _attempt_retry(
-        self, letter_id: int, runner: HandlerRunner, handle: RecordHandler
+        self, letter_id: int, runner: HandlerRunner, handle: RecordHandler, include_superseded: bool
     ) -> DeadLetterOutcome:
         letter = await self.read(letter_id)
         if letter is None:
             return DeadLetterOutcome.GONE
         record = letter.record
+        guard = self.create_guard(letter_id, record, include_superseded)
 
         async def handle_and_delete(transaction: RunningTransaction) -> None:
             await runner.dispatch(handle, dataclasses.replace(record))
             await self.delete_handled(transaction, letter_id)
+            await guard.lock_and_check(transaction)
 
         try:
+            await guard.check()
             with tracing.trace_record(self._group, record):
                 await runner.transact(handle_and_delete)
+        except DeadLetterSuperseded:
+            return DeadLetterOutcome.SUPERSEDED
         except Exception as error:
             if not is_record_failure(error) or is_outage(error):
                 raise
@@ -207,6 +232,7 @@ class DeadLetterOutcome(Enum):
 
     HANDLED = auto()
     FAILED = auto()
+    SUPERSEDED = auto()
     GONE = auto()
     """Another command has retried or discarded the dead letter."""
 

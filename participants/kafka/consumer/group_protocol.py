@@ -23,6 +23,8 @@ from ..client.failures import RequestUnsupported, raise_for_code
 from ..client.requests import KafkaErrorCode
 
 RETRY_MARK = b"syncpoint-retries"
+CHECKED_RETRY_MARK = b"checked-" + RETRY_MARK
+"""The mark of a member that also leaves out superseded dead letters."""
 
 _USER_DATA = b"syncpoint"
 _IGNORED_ERRORS = (
@@ -42,7 +44,7 @@ def create_exclusive_assignor(assignor: Any, database: str) -> type:
         def metadata(cls, topics: Iterable[str]) -> bytes:
             subscription = super().metadata(topics)
             encoded = subscription if isinstance(subscription, bytes) else subscription.encode()
-            return encoded + RETRY_MARK
+            return encoded + CHECKED_RETRY_MARK
 
         @classmethod
         def assign(cls, cluster: Any, members: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -111,7 +111,7 @@ async def _measure_at_leader(
 ) -> None:
     for max_bytes in PARTITION_BYTES:
         try:
-            response = await cluster.request(leader, _build_fetch(pending, max_bytes))
+            response = await cluster.request(leader, build_fetch(pending, max_bytes))
         except TransactionError as error:
             found.update(dict.fromkeys(pending, PartitionLag.from_error(error)))
             return
@@ -129,7 +129,7 @@ async def _measure_at_leader(
             return
 
 
-def _build_fetch(offsets: Mapping[TopicPartition, int], max_bytes: int) -> KafkaRequest:
+def build_fetch(offsets: Mapping[TopicPartition, int], max_bytes: int) -> KafkaRequest:
     """Build a `read_committed` Fetch that has no session and does not wait."""
     topics: dict[str, list[tuple[int, ...]]] = {}
     for (topic, number), offset in offsets.items():

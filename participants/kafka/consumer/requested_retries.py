@@ -17,6 +17,7 @@ import logging
 import math
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext, suppress
 from typing import NamedTuple
 
 from aiokafka import AIOKafkaConsumer, TopicPartition
@@ -35,7 +36,8 @@ from .failures import describe_failure, describe_record_failure, is_outage, shou
 from .partition_tasks import CHECK_INTERVAL
 from .partitions import HUNG_CHECKS, INITIAL_RECORD_BACKOFF, MAX_RECORD_BACKOFF, ConsumerRun
 from .positions import PartitionAssignment
-from .retry_requests import RequestScope
+from .retry_guard import DeadLetterSuperseded, RetryGuard
+from .retry_requests import RequestScope, WaitingRequest
 from .scheduling import TURN_SECONDS, run_together
 
 logger = logging.getLogger("syncpoint.consumer")
@@ -73,12 +75,14 @@ class RequestedRetries:
         self._failed_seconds = 0.0
         self._transaction: RunningTransaction | None = None
         """The transaction of the latest attempt, if it has begun one."""
+        self._assignments: Assignments = ()
 
     async def run(self, get_assignments: Callable[[], Assignments | None]) -> None:
         """Poll until cancelled. Each generation has its own list, and a rebalance has None."""
 
         async def run_round() -> None:
             if (assignments := get_assignments()) is not None:
+                self._assignments = assignments
                 scope = self._find_scope(assignments)
                 # In a task, because a handler or a driver can lose its task's cancellation.
                 await run_together(self._poll(scope, lambda: get_assignments() is assignments))
@@ -127,49 +131,81 @@ class RequestedRetries:
         unseen = set(self._postponed)
         after = 0
         while is_current() and (page := await self._requests.list_waiting(scope, after)):
-            after = page[-1][0]
-            by_topic: dict[str, deque[int]] = {}
-            for letter_id, topic in page:
+            after = page[-1].letter_id
+            by_topic: dict[str, deque[WaitingRequest]] = {}
+            for request in page:
+                letter_id = request.letter_id
                 unseen.discard(letter_id)
                 if self._postponed.get(letter_id, _Postponement()).retry_at <= self._clock():
-                    by_topic.setdefault(topic, deque()).append(letter_id)
-            for topic, ids in by_topic.items():
-                while ids and is_current():
-                    await self._take_turn(topic, ids, is_current)
+                    by_topic.setdefault(request.topic, deque()).append(request)
+            for topic, requests in by_topic.items():
+                # The first search can be long, and must not hold a slot. An attempt reports errors.
+                checked = [each.letter_id for each in requests if not each.include_superseded]
+                with suppress(TransactionError):
+                    await self._letters.supersession.check(checked)
+                while requests and is_current():
+                    await self._take_turn(topic, requests, is_current)
         if is_current():
             for letter_id in unseen:
                 del self._postponed[letter_id]
             await self._requests.purge()
 
-    async def _take_turn(self, topic: str, ids: deque[int], is_current: Callable[[], bool]) -> None:
+    async def _take_turn(
+        self, topic: str, requests: deque[WaitingRequest], is_current: Callable[[], bool]
+    ) -> None:
         """Retry the first of these dead letters for one turn, or until one must be postponed."""
         run = self._run
         await run.handler_slots.yield_to_backlog(self._failed_seconds)
         async with run.topic_slots[topic]:
             turn_end = self._clock() + TURN_SECONDS
-            while ids and self._clock() < turn_end:
-                async with run.handler_slots.hold(self._failed_seconds) as release_soon:
+            while requests and self._clock() < turn_end:
+                request = requests.popleft()
+                letter = await self._letters.read(request.letter_id)
+                record = letter.record if letter else None
+                async with (
+                    self._exclude_partition(record),
+                    run.handler_slots.hold(self._failed_seconds) as release_soon,
+                ):
                     if not is_current():
                         return
-                    await self._attempt(ids.popleft(), release_soon, is_current)
+                    await self._attempt(request, record, release_soon, is_current)
                 if self._failures:
                     break
         if self._failures:
             await asyncio.sleep(backoff_delay(self._failures))
 
+    def _exclude_partition(self, record: ConsumerRecord | None) -> asyncio.Lock | nullcontext[None]:
+        if record is None or record.key is None:
+            return nullcontext()
+        return self._run.partition_locks[TopicPartition(record.topic, record.partition)]
+
+    def _create_guard(self, request: WaitingRequest, record: ConsumerRecord) -> RetryGuard:
+        partition = TopicPartition(record.topic, record.partition)
+        claim = next((x.claim for x in self._assignments if x.partition == partition), None)
+        includes = request.include_superseded
+        return self._letters.create_guard(request.letter_id, record, includes, claim)
+
     async def _attempt(
-        self, letter_id: int, release_soon: Callable[[], None], is_current: Callable[[], bool]
+        self,
+        request: WaitingRequest,
+        record: ConsumerRecord | None,
+        release_soon: Callable[[], None],
+        is_current: Callable[[], bool],
     ) -> None:
         started = self._clock()
-        if letter := await self._letters.read(letter_id):
-            record = letter.record
+        letter_id = request.letter_id
+        if record is not None:
+            guard = self._create_guard(request, record)
             number = self._transaction = None
             try:
+                await guard.check()
                 if number := await self._requests.count_attempt(letter_id):
                     _check_attempt(number)
-                    await self._commit_watched(letter_id, record, release_soon)
+                    await self._commit_watched(guard, release_soon)
             except DeadLetterGone:
                 pass  # its request is finished or obsolete
+            except DeadLetterSuperseded:
+                await self._requests.mark_skipped(letter_id)
             except Exception as error:
                 # After a revocation, the error may come from a cancellation or another member.
                 if not is_current() or _leaves_waiting(error):
@@ -185,12 +221,11 @@ class RequestedRetries:
         self._failures = 0
         self._failed_seconds = 0.0
 
-    async def _commit_watched(
-        self, letter_id: int, record: ConsumerRecord, release_soon: Callable[[], None]
-    ) -> None:
+    async def _commit_watched(self, guard: RetryGuard, release_soon: Callable[[], None]) -> None:
+        record = guard.record
         watcher = asyncio.create_task(self._report_if_hung(record))
         try:
-            await self._commit(letter_id, record, release_soon)
+            await self._commit(guard, release_soon)
         except asyncio.CancelledError as error:
             task = asyncio.current_task()
             if task is None or task.cancelling():
@@ -202,10 +237,10 @@ class RequestedRetries:
                 self._run.group.reporter.report_handler_end(partition)
             watcher.cancel()
 
-    async def _commit(
-        self, letter_id: int, record: ConsumerRecord, release_soon: Callable[[], None]
-    ) -> None:
+    async def _commit(self, guard: RetryGuard, release_soon: Callable[[], None]) -> None:
         run = self._run
+        letter_id = guard.letter_id
+        record = guard.record
 
         async def handle_and_finish(transaction: RunningTransaction) -> None:
             self._transaction = transaction
@@ -215,6 +250,7 @@ class RequestedRetries:
             else:
                 release_soon()
             await self._letters.delete_handled(transaction, letter_id, self._requests.padding)
+            await guard.lock_and_check(transaction)
             await self._requests.mark_handled(transaction, letter_id)
 
         with tracing.trace_record(run.group.name, record):

@@ -5,6 +5,10 @@ Commands delete dead letters without regard to this table, so a request that is 
 only while its dead letter exists. `attempts` is raised before the handler runs, so that it includes
 an attempt that kills the member.
 
+If the dead letter has a key, `topic` ends with a space and a `RequestNote`. Members of release
+0.9.0 would retry a superseded dead letter, and do not take a request with such a topic. A new state
+would break that release's commands, and a new column would need a migration.
+
 A group's row with the `letter_id` 0 changes with each new request. An idle member reads only that
 row, because a search would visit all finished requests, and the deleted ones of an old snapshot.
 """
@@ -13,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from enum import StrEnum
 from typing import NamedTuple
 
 from aiokafka import TopicPartition
@@ -39,25 +44,42 @@ HAS_LETTER = """(
 ) IS NOT NULL"""
 """Whether the row `request` has its dead letter. EXISTS could become a join that reads them all."""
 
+
+class RequestNote(StrEnum):
+    """The suffix of a request's topic. A request without one is checked too."""
+
+    CHECKED = "(unless superseded)"
+    FORCED = "(even if superseded)"
+    SKIPPED = "(superseded)"
+    """The request has the state `failed`, and its dead letter is unchanged."""
+
+
+TOPIC = "split_part(request.topic, ' ', 1)"
+IS_SKIPPED = f"request.topic = {TOPIC} || ' {RequestNote.SKIPPED}'"
+_IS_FORCED = f"request.topic = {TOPIC} || ' {RequestNote.FORCED}'"
 _IS_OLD = f"changed_at < now() - interval '{RETENTION_SECONDS} s'"
 # Waiting requests are left out before the insert, which would lock them against their handlers.
+# Only the choice to include a superseded dead letter replaces one.
 _ADD = f"""
 WITH found AS (
     SELECT letter.*, (
-               SELECT state FROM {REQUEST_TABLE} WHERE {OF_GROUP} AND letter_id = wanted_id
-           ) AS state
+               SELECT state = 'waiting' AND ({_IS_FORCED} OR NOT letter.is_forced)
+                 FROM {REQUEST_TABLE} AS request WHERE {OF_GROUP} AND letter_id = wanted_id
+           ) AS is_waiting
       FROM unnest(%s::bigint[]) AS wanted_id, LATERAL (
-               SELECT participant, group_id, id, topic, partition FROM syncpoint_dead_letter
+               SELECT participant, group_id, id, partition, %s AND key IS NOT NULL AS is_forced,
+                      topic || CASE WHEN key IS NULL THEN '' ELSE ' ' || %s::text END AS topic
+                 FROM syncpoint_dead_letter
                 WHERE {OF_GROUP} AND id = wanted_id LIMIT 1
            ) AS letter
 ), added AS (
     INSERT INTO {REQUEST_TABLE} AS request
     SELECT participant, group_id, id, topic, partition, 'waiting' FROM found
-     WHERE state IS DISTINCT FROM 'waiting'
+     WHERE is_waiting IS NOT TRUE
         ON CONFLICT (participant, group_id, letter_id) DO UPDATE
        SET (topic, partition, state, changed_at, attempts)
          = (excluded.topic, excluded.partition, excluded.state, excluded.changed_at, 0)
-     WHERE request.state <> 'waiting'
+     WHERE request.state <> 'waiting' OR excluded.topic = {TOPIC} || ' {RequestNote.FORCED}'
     RETURNING participant, group_id
 ), announced AS (
     INSERT INTO {REQUEST_TABLE} SELECT DISTINCT participant, group_id, 0, '', 0, 'latest' FROM added
@@ -65,10 +87,10 @@ WITH found AS (
 )
 SELECT id FROM found ORDER BY id"""
 _LIST_WAITING = f"""
-SELECT letter_id, topic FROM {REQUEST_TABLE} AS request
+SELECT letter_id, {TOPIC}, {_IS_FORCED} FROM {REQUEST_TABLE} AS request
  WHERE {OF_GROUP} AND letter_id > %s AND state = 'waiting'
-   AND (topic || '/' || partition = ANY(%s::text[])
-        OR partition >= (%s::int[])[array_position(%s::text[], topic)])
+   AND ({TOPIC} || '/' || partition = ANY(%s::text[])
+        OR partition >= (%s::int[])[array_position(%s::text[], {TOPIC})])
    AND {HAS_LETTER}
  ORDER BY letter_id LIMIT {WAITING_ROWS}"""
 _READ_SIZES = f"""
@@ -89,6 +111,11 @@ WITH letter AS (
      WHERE {OF_GROUP} AND letter_id = (SELECT id FROM letter)
 )
 SELECT id FROM letter"""
+_MARK_SKIPPED = f"""
+UPDATE {REQUEST_TABLE} AS request
+   SET state = 'failed', topic = {TOPIC} || ' {RequestNote.SKIPPED}', changed_at = clock_timestamp()
+ WHERE {OF_GROUP} AND letter_id = %s AND state = 'waiting' AND NOT {_IS_FORCED}
+RETURNING true"""
 _PURGE = f"""
 WITH obsolete AS (
     SELECT ctid FROM {REQUEST_TABLE} AS request
@@ -131,6 +158,14 @@ class RequestScope(NamedTuple):
     first_missing: Mapping[str, int]
 
 
+class WaitingRequest(NamedTuple):
+    """A request that a member must perform."""
+
+    letter_id: int
+    topic: str
+    include_superseded: bool
+
+
 class RequestPoll(NamedTuple):
     """A value that changes with each new request, and whether a search has found any work."""
 
@@ -149,9 +184,10 @@ class RetryRequests:
         self.padding = ""
         """Changes the text of a handler's writes, and so their cached plans, as the tables grow."""
 
-    async def add(self, ids: Sequence[int]) -> list[int]:
+    async def add(self, ids: Sequence[int], *, include_superseded: bool = False) -> list[int]:
         """Request retries, given distinct ids in order. Return those that have a dead letter."""
-        values = *self._key, list(ids), *self._key
+        note = RequestNote.FORCED if include_superseded else RequestNote.CHECKED
+        values = *self._key, list(ids), include_superseded, note.value, *self._key
         for attempt in range(1, MAX_ADD_ATTEMPTS):
             try:
                 return [letter_id for (letter_id,) in await self._database.query(_ADD, *values)]
@@ -159,15 +195,15 @@ class RetryRequests:
                 await asyncio.sleep(backoff_delay(attempt))
         return [letter_id for (letter_id,) in await self._database.query(_ADD, *values)]
 
-    async def list_waiting(self, scope: RequestScope, after: int) -> list[tuple[int, str]]:
-        """Return the next ids and topics of dead letters whose request waits in this scope."""
+    async def list_waiting(self, scope: RequestScope, after: int) -> list[WaitingRequest]:
+        """Return the next requests that wait in this scope."""
         assigned = [f"{topic}/{number}" for topic, number in scope.assigned]
         missing = list(scope.first_missing.values()), list(scope.first_missing)
         rows = await self._database.query(_LIST_WAITING, *self._key, after, assigned, *missing)
         if rows:
             (sizes,) = await self._database.query(_READ_SIZES)
             self.padding = " " * sum(size.bit_length() for size in sizes)
-        return rows
+        return [WaitingRequest(*row) for row in rows]
 
     async def count_attempt(self, letter_id: int) -> int | None:
         """Return the number of the attempt that begins, or None if no request is waiting."""
@@ -186,6 +222,10 @@ class RetryRequests:
         """Finish a request, and replace its dead letter's error. Return False if that is gone."""
         values = error_type, error, *self._key, letter_id, *self._key
         return bool(await self._database.query(_MARK_FAILED, *values))
+
+    async def mark_skipped(self, letter_id: int) -> None:
+        """Finish the request for a superseded dead letter, unless it now includes such letters."""
+        await self._database.query(_MARK_SKIPPED, *self._key, letter_id)
 
     async def purge(self) -> None:
         """Delete old results, and waiting requests whose dead letter is gone."""

@@ -22,8 +22,8 @@ from ..client.cluster import KafkaCluster
 from ..client.failures import raise_for_code
 from ..outbox.consumer_tables import REQUEST_TABLE, RETRY_REQUESTS, describe_fix
 from ..participant import Kafka
-from .group_protocol import RETRY_MARK
-from .retry_requests import HAS_LETTER
+from .group_protocol import CHECKED_RETRY_MARK, RETRY_MARK
+from .retry_requests import HAS_LETTER, IS_SKIPPED, TOPIC
 
 KAFKA_TIMEOUT = 3.0
 STALL_SECONDS = 30
@@ -35,19 +35,21 @@ _READ_ACCESS = f"""
 SELECT {_GRANT.is_held_sql("")} AS may_write,
        has_table_privilege({_GRANT.oid_sql}, 'SELECT')
            AND to_regclass('syncpoint_dead_letter') IS NOT NULL AS may_read"""
+_STATE = f"CASE WHEN state = 'failed' AND {IS_SKIPPED} THEN 'skipped' ELSE state END AS state"
 _READ_STATES = f"""
 SELECT wanted_id AS id, state FROM unnest({{2}}::bigint[]) AS wanted_id, LATERAL (
-    SELECT state FROM {REQUEST_TABLE} AS request
+    SELECT {_STATE} FROM {REQUEST_TABLE} AS request
      WHERE participant = {{0}} AND group_id = {{1}} AND letter_id = wanted_id
        AND (state = 'handled') <> ({HAS_LETTER}) LIMIT 1
 ) AS found"""
 _COUNT_STATES = f"""
-SELECT state, topic, partition, count(*),
+SELECT {_STATE}, {TOPIC} AS topic, partition, count(*),
+       bool_or(request.topic <> {TOPIC}) AS has_key,
        extract(epoch FROM clock_timestamp() - max(changed_at)) AS idle_seconds
   FROM {REQUEST_TABLE} AS request
  WHERE participant = {{0}} AND group_id = {{1}} AND letter_id > 0
    AND (state = 'handled' OR {HAS_LETTER})
- GROUP BY state, topic, partition"""
+ GROUP BY 1, 2, 3"""
 
 
 class RetryState(StrEnum):
@@ -58,6 +60,8 @@ class RetryState(StrEnum):
     """The handler's work has committed, and the dead letter is deleted."""
     FAILED = "failed"
     """The handler has failed again, and the dead letter has the new error."""
+    SKIPPED = "skipped"
+    """The dead letter is or may be superseded, and is unchanged."""
 
 
 class RetrySummary(msgspec.Struct, frozen=True):
@@ -73,6 +77,7 @@ class RetrySummary(msgspec.Struct, frozen=True):
     waiting: int = 0
     handled: int = 0
     failed: int = 0
+    skipped: int = 0
     refusal: str = ""
     obstacle: str = ""
 
@@ -121,7 +126,8 @@ async def summarize_retries(events: Kafka, group: str) -> RetrySummary:
     obstacle = ""
     if partitions:
         topics = {topic for topic, _ in partitions}
-        obstacle = await find_member_obstacle(events, group, topics, partitions)
+        has_keys = any(row["has_key"] for row in rows if row["state"] == RetryState.WAITING)
+        obstacle = await find_member_obstacle(events, group, topics, partitions, has_keys=has_keys)
         if not obstacle and min(row["idle_seconds"] for row in rows) > STALL_SECONDS:
             obstacle = (
                 f"the members have finished no retry for over {STALL_SECONDS} s: see their log for "
@@ -136,7 +142,12 @@ async def find_table_obstacle(events: Kafka) -> str:
 
 
 async def find_member_obstacle(
-    events: Kafka, group: str, topics: Iterable[str], partitions: Iterable[TopicPartition] = ()
+    events: Kafka,
+    group: str,
+    topics: Iterable[str],
+    partitions: Iterable[TopicPartition] = (),
+    *,
+    has_keys: bool = False,
 ) -> str:
     """Return why the group's members cannot retry records of these topics, with the fix, or ""."""
     try:
@@ -149,7 +160,9 @@ async def find_member_obstacle(
         return "the group is rebalancing"
     if found.members and not found.protocol_data.startswith("syncpoint-"):
         return "the group's members are not in mode outbox"
-    return explain_members([_parse_member(each) for each in found.members], topics, partitions)
+    mark = CHECKED_RETRY_MARK if has_keys else RETRY_MARK
+    members = [_parse_member(each, mark) for each in found.members]
+    return explain_members(members, topics, partitions)
 
 
 def explain_members(
@@ -158,7 +171,7 @@ def explain_members(
     """Return why these members leave records of these topics and partitions waiting, or ""."""
     if not members:
         return "the group has no running member: start one"
-    older = "a release that does not perform retry requests: upgrade, or retry with --app"
+    older = "a release that does not perform these retry requests: upgrade, or retry with --app"
     for topic in sorted(topics):
         subscribers = [member for member in members if topic in member.topics]
         if not subscribers:
@@ -186,13 +199,13 @@ async def _describe_group(events: Kafka, group: str) -> Any:
     return found
 
 
-def _parse_member(member: Any) -> GroupMember:
+def _parse_member(member: Any, mark: bytes) -> GroupMember:
     metadata = bytes(member.member_metadata)
     assignment = bytes(member.member_assignment)
     return GroupMember(
         ConsumerProtocol.METADATA.decode(metadata).subscription,
         ConsumerProtocol.ASSIGNMENT.decode(assignment).partitions() if assignment else (),
-        metadata.endswith(RETRY_MARK),
+        metadata.endswith(mark),
     )
 
 

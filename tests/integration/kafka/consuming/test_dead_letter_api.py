@@ -79,7 +79,8 @@ class Console:
         return await self.post(verb, version=preview.json()["version"], dry_run=False, **body)
 
     async def retry(self, letter_id):
-        done = await self.confirm("retry", await self.post("retry", id=letter_id), id=letter_id)
+        body = {"id": letter_id, "include_superseded": True}  # Kafka does not have its record
+        done = await self.confirm("retry", await self.post("retry", **body), **body)
         assert done.status_code == 200, done.text
 
     async def expect_retry(self, letter_id, state):
@@ -308,7 +309,7 @@ async def test_retry_says_that_it_needs_a_migration_and_discard_works(console, o
     for path, query in (("/consumers", {}), ("/consumers/dead-letter", {"id": 1})):
         text = (await console.get(path, **query)).text
         assert "syncpoint outbox create" in text and "Retry …" not in text
-    refused = await console.post("retry", id=1)
+    refused = await console.post("retry", id=1, include_superseded=True)
     assert refused.status_code == 409 and "outbox create" in refused.json()["next_step"]
     await console.confirm("discard", await console.post("discard", id=1), id=1)
     assert (await console.get("/consumers/dead-letter", id=1)).status_code == 404

@@ -117,7 +117,7 @@ async def test_dashboard_reads_only_the_shown_dead_letters(measure_growth):
 async def test_commands_read_only_the_named_dead_letters(measure_growth, action):
     async def workload(service, orders, size):
         database = ConsumerDatabase(service.coordinator, service.events._outbox)
-        letters = DeadLetters(database, "events", orders.group)
+        letters = DeadLetters(database, service.events, orders.group)
         ids = 5 if action == "read" else list(range(5, 50))
         for _ in range(REPEATS):
             await getattr(letters, action)(ids)

@@ -50,7 +50,7 @@ INTERNAL = {
     *("NoSuchSchedule", "SagaIdTaken", "TriggeredMeanwhile", "_Changed"),
     *("Crashed", "AnswerLost", "RetryLimitExceeded", "_EndOfTest"),
     *("ProposalUnstorable", "UnloadedAttribute", "TokenUnavailable", "DeadLetterGone"),
-    "UnrecordedCause",
+    *("UnrecordedCause", "DeadLetterSuperseded"),
 }
 """Exceptions that Syncpoint translates or handles itself, or raises only in its tools."""
 
