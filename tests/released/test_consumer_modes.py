@@ -7,7 +7,7 @@ import signal
 import pytest
 
 from tests.integration.kafka.consuming.consumer_commands import add_dead_letters
-from tests.integration.kafka.consuming.retry_steps import request, until_states
+from tests.integration.kafka.consuming.retry_steps import request, until_obstacle, until_states
 from tests.released.processes import Process
 from tests.support.participants.kafka.consuming import (
     INSERT_HANDLED,
@@ -70,6 +70,31 @@ async def test_partitions_move_between_releases(v0_9_0, broker, database, tmp_pa
             await orders.expect(range(80))
             await orders.produce(range(80, 400))
         await orders.expect(range(400))
+
+
+async def test_member_of_0_9_0_supersedes_a_dead_letter_and_does_not_retry_it(
+    v0_9_0, orders, tmp_path
+):
+    arguments = orders.log, orders.url, orders.servers, orders.topic, orders.group, "outbox"
+    script = MEMBER.replace("topic, group).run", "topic, group, attempts=1).run")
+    orders.query("ALTER TABLE handled ADD CONSTRAINT is_positive CHECK (number > 0)")
+    await orders.produce([-1], key=b"ada")
+    await orders.produce([-2], key=b"bob")
+    await orders.produce([-3])
+    async with ConsumingService(orders, name="former") as service:
+        with Process(v0_9_0, "-c", script, *arguments, cwd=tmp_path, variables={}) as old:
+            await until(lambda: orders.read_positions() == {0: 3})
+            orders.query("ALTER TABLE handled DROP CONSTRAINT is_positive")
+            await request(service)
+            await until_states(service, {1: "waiting", 2: "waiting", 3: "handled"})
+            await until_obstacle(service, "a release that does not perform these")
+            await orders.produce([4], key=b"ada")
+            await orders.expect([-3, 4])
+            old._process.send_signal(signal.SIGINT)
+            await until(lambda: not old.is_running())
+        async with service.running():
+            await until_states(service, {1: "skipped", 2: "handled"})
+    assert orders.read_handled() == [-3, 4, -2]
 
 
 async def test_dead_letters_in_tables_of_0_8_0_are_retried(v0_8_0, broker, database, tmp_path):
