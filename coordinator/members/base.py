@@ -209,6 +209,10 @@ class Heartbeat(msgspec.Struct, frozen=True):
     """Why its background work or its writes keep failing. For display only."""
     unreachable: tuple[str, ...] | None = None
     """The participants that its saga workers cannot connect to. None for releases up to 0.5.0."""
+    takes_backup: bool = False
+    """True if it asks the others to order their one-phase commits; see `backups`."""
+    followed_backups: Mapping[MemberId, int] = msgspec.field(default_factory=dict)
+    """Its `BackupBarrier.followed`."""
 
 
 class Assignment(msgspec.Struct, frozen=True):

@@ -14,7 +14,8 @@ from ..model import MemberId
 from ..runtime.log_setup import emit, retry_level
 from ..runtime.scheduling import system_ms
 from ..version import RELEASE
-from .base import Heartbeat, Membership, drop_disconnected
+from .backups import BackupBarrier
+from .base import DrainOrder, Heartbeat, Membership, drop_disconnected
 from .drain import DrainState
 from .duties import Duties, can_sweep, find_unmonitored
 from .releases import Feature, supports
@@ -40,6 +41,7 @@ class ClusterView:
         members: Membership,
         member: MemberId,
         duties: Duties,
+        backups: BackupBarrier,
         *,
         describe_work: Callable[[Heartbeat], Heartbeat],
         on_read: Callable[[Mapping[MemberId, Heartbeat]], None],
@@ -50,6 +52,10 @@ class ClusterView:
         self._describe_work = describe_work
         self._on_read = on_read
         self.drain_state = DrainState(member)
+        self.backups = backups
+        self.takes_backup = False
+        self.called_members: tuple[MemberId, ...] = ()
+        """The members that get an empty order, which makes them read this member's heartbeat."""
         self.member_count = 1
         self.known_members: Mapping[MemberId, Heartbeat] = {}
         """The live members and their heartbeats, as last read."""
@@ -83,6 +89,7 @@ class ClusterView:
         ):
             self._note_departure()
         self.known_members = alive
+        self.backups.observe(alive)
         self._duties.unmonitored = find_unmonitored(alive)
         self._members_read_at = self._loop.time()
         self._on_read(self.known_members)
@@ -122,8 +129,9 @@ class ClusterView:
 
     async def send_heartbeat(self) -> None:
         """Send a heartbeat. An outage is handled here, since a backoff would prolong it."""
+        heartbeat = self.build_heartbeat()
         try:
-            await self._members.send_heartbeat(self.build_heartbeat())
+            await self._members.send_heartbeat(heartbeat)
         except LOG_ACCESS_ERRORS as error:
             if isinstance(error, ConfigurationError):
                 error = LogUnavailable(str(error))
@@ -135,6 +143,7 @@ class ClusterView:
         else:
             self.heartbeat_error = None
             self._heartbeat_failures = 0
+            self.backups.note_sent(heartbeat)
 
     async def follow_election(self) -> None:
         """Apply the next assignment, and as a watcher notice deaths and drain orders."""
@@ -144,7 +153,7 @@ class ClusterView:
         if assignment.departures != self._roster_departures:
             self._roster_departures = assignment.departures
             self._note_departure()
-        if assignment.is_watcher:
+        if assignment.is_watcher or self.backups.is_active:
             with suppress(*LOG_ACCESS_ERRORS):  # the heartbeats report an outage
                 await self.live_member_ids()
         self.member_count = assignment.member_count or len(self.known_members) or 1
@@ -169,7 +178,10 @@ class ClusterView:
             self._heartbeat_count,
             sweeps=self.swept,
             drain_order=self.drain_state.current_order,
-            orders=self.drain_state.issued_orders,
+            orders=dict.fromkeys(self.called_members, DrainOrder())
+            | self.drain_state.issued_orders,
+            takes_backup=self.takes_backup,
+            followed_backups=self.backups.followed,
             host=socket.gethostname(),
             process=os.getpid(),
             reads_metadata=True,

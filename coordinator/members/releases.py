@@ -47,6 +47,8 @@ class Feature(Enum):
     """Recovers a commit that was delegated to a database as the last resource."""
     REACHABILITY_REPORTS = auto()
     """Lists the participants that it cannot reach in its heartbeats."""
+    BACKUP_BARRIER = auto()
+    """Writes to the log before a one-phase commit while a backup runs."""
 
     # Stored data and configuration, which can block a rollback.
     LOCKS = auto()
@@ -121,7 +123,7 @@ _NEW_FEATURES: dict[str, tuple[Feature, ...]] = {
     "0.7.0": (),
     "0.8.0": (Feature.OUTBOX_CONSUMERS,),
     "0.9.0": (Feature.DIRECT_ROUNDS,),
-    "0.10.0": (),
+    "0.10.0": (Feature.BACKUP_BARRIER,),
 }
 """The features that each release added, oldest release first."""
 

@@ -62,6 +62,8 @@ from syncpoint.participants.postgres.connection.factory import (
 )
 from syncpoint.participants.postgres.connection.server_connection import ServerConnection
 
+from .backup_members import collect_confirmations, followed_throughout
+
 if TYPE_CHECKING:
     import apsw
 
@@ -69,6 +71,7 @@ MANIFEST_VERSION = 1
 MANIFEST_NAME = "manifest.json"
 LOG_PART = "decision-log"
 POLL_SECONDS = 0.2
+MAX_CAPTURES = 3
 
 
 class BackupPart(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -335,9 +338,7 @@ class Backup:
             try:
                 if isinstance(log := coordinator._require_engine().log, PostgreSQLLog):
                     await log._store_origin(self._run)
-                openers = {database.name: database.open for database in self._databases}
-                assert coordinator._snapshotter is not None
-                await coordinator._snapshotter.take(openers, self.timeout, self._capture)
+                await self._capture_in_order()
             finally:
                 await coordinator.close()
             created_ms = now_ms()
@@ -350,6 +351,27 @@ class Backup:
             holds_log = bool(each.log_schema)
             parts.append(BackupPart(each.name, names, holds_log, each.info.identity, file, lsn=lsn))
         return BackupManifest(MANIFEST_VERSION, self.kind, self._id, created_ms, log_id, (*parts,))
+
+    async def _capture_in_order(self) -> None:
+        """Capture the databases while every process orders its one-phase commits by the log."""
+        engine = self.coordinator._require_engine()
+        snapshotter = self.coordinator._snapshotter
+        assert snapshotter is not None
+        openers = {database.name: database.open for database in self._databases}
+        if sum(bool(database.participants) for database in self._databases) < 2:
+            await snapshotter.take(openers, self.timeout, self._capture)
+            return
+        confirmed = await collect_confirmations(engine, self.timeout)
+        for _ in range(MAX_CAPTURES):
+            await snapshotter.take(openers, self.timeout, self._capture)
+            before, confirmed = confirmed, await collect_confirmations(engine, self.timeout)
+            if followed_throughout(before, confirmed):
+                return
+            await gather_all(database.restart() for database in self._databases)
+        raise TransactionError(
+            f"in each of {MAX_CAPTURES} attempts a process lost contact with the backup: look for "
+            "stalled processes with `syncpoint status`, and run the backup again"
+        )
 
     @property
     def _id(self) -> str:
