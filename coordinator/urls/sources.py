@@ -48,8 +48,8 @@ def expand_variables(
         text: A setting, a URL or a connection string.
         environ: The environment.
         subject: The name of the text in error messages.
-        literal_passwords: Substitute in a password only if one reference is the whole password and
-            has a value. Python arguments need this, because generated passwords may contain `${`.
+        literal_passwords: Substitute in a password only if one reference is the whole password.
+            Python arguments need this, because generated passwords may contain `${`.
 
     Raises:
         ConfigurationError: A variable without a default is not set.
@@ -78,16 +78,18 @@ def expand_variables(
             )
         if value is not None:
             return _escape(value) if in_password and is_url else value
-        if literal_passwords and (in_password or _APPLICATION_NAME.search(outline, 0, start)):
+        if literal_passwords and _APPLICATION_NAME.search(outline, 0, start):
             return match[0]
         if in_part or (not in_password and _may_be_in_password(outline[:start], outline[end:])):
             raise ConfigurationError(
                 f"{subject}: a variable in or near the password is not set: set it, or write a "
                 "literal $ in a URL as %24"
             )
+        fix = f"give a default, as in ${{{match['name']}:-value}}"
+        if in_password:
+            fix = "write a literal $ in a URL as %24"
         raise ConfigurationError(
-            f"{subject}: the environment has no variable {match['name']}: set it, or give a "
-            f"default, as in ${{{match['name']}:-value}}"
+            f"{subject}: the environment has no variable {match['name']}: set it, or {fix}"
         )
 
     return mark_expanded(_REFERENCE.sub(substitute, text))

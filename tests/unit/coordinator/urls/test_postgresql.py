@@ -138,7 +138,7 @@ def test_address_without_driver_keeps_its_libpq_meaning(text):
 
 
 @pytest.mark.parametrize(
-    "password", ["a${SHOP_URL}b", "a${UNSET}", "${UNSET:-x}b", "${UNSET}", "$EMPTY", "a${", "$$"]
+    "password", ["a${SHOP_URL}b", "a${UNSET}", "${UNSET:-x}b", "$EMPTY", "a${", "$$"]
 )
 def test_password_with_variable_syntax_stays_literal_in_arguments(password):
     for source in (
@@ -148,6 +148,21 @@ def test_password_with_variable_syntax_stays_literal_in_arguments(password):
     ):
         for parameters in read_parameters(from_arguments(source)):
             assert (parameters["password"], parameters["host"]) == (password, "db")
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "postgresql://app:${UNSET}@db/shop",
+        "postgresql://db/shop?password=${UNSET}",
+        "host=db password='${UNSET}'",
+    ],
+)
+def test_unset_password_variable_raises_in_arguments(source):
+    with pytest.raises(ConfigurationError, match=r"no variable UNSET: set it, or .* %24"):
+        PostgreSQL("accounts", source)
+    with pytest.raises(ConfigurationError, match="no variable UNSET"):
+        Coordinator(source, cluster="shop")
 
 
 def test_variable_values_and_secret_files_are_not_expanded_again(tmp_path, monkeypatch):
