@@ -51,6 +51,11 @@ class ZooKeeperLog(UnidentifiedStoreLog):
         findings = await self._evaluate_servers()
         return next((finding for finding in findings if finding.subject == "space"), None)
 
+    async def find_unsafe_version(self) -> Finding | None:
+        """Implement `VersionedLog.find_unsafe_version`."""
+        findings = await self._evaluate_servers()
+        return next((finding for finding in findings if finding.subject == "version"), None)
+
     async def _check_servers(self, client: ZooKeeperStore) -> list[Finding]:
         return await self._evaluate_servers()
 
@@ -89,7 +94,7 @@ def evaluate_statuses(results: Mapping[str, StatusResult]) -> Iterator[Finding]:
             )
         elif status.version < _MIN_DURABLE_VERSION and status.mode != "standalone":
             message = f"{endpoint} is ZooKeeper {version}, which can lose decisions in an election"
-            yield Finding("version", Level.NOTE, message, "upgrade it to 3.9.4 or later")
+            yield must_change("version", message, "upgrade it to 3.9.4 or later")
     if any(status.mode == "standalone" for status in statuses.values()):
         message = "a single server holds the log: it is lost with that machine"
         yield Finding("servers", Level.NOTE, message, "run three servers on separate machines")

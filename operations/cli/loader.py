@@ -32,6 +32,7 @@ from syncpoint.coordinator.log import get_log_file, open_log, require_log_file
 from syncpoint.coordinator.log.base import Log
 from syncpoint.coordinator.log.kv.bootstrap import LogSealed
 from syncpoint.coordinator.log.registers import open_existing_log
+from syncpoint.coordinator.log.server_versions import tolerate_unsafe_servers
 from syncpoint.coordinator.members.base import Membership
 from syncpoint.coordinator.passwords import is_secret_address
 from syncpoint.coordinator.runtime.commands import complete_commands, set_invocation
@@ -270,7 +271,8 @@ async def open_coordinator(
     coordinator: Coordinator, *, tolerate_unreachable: bool = True
 ) -> AsyncIterator[None]:
     """Open the coordinator for the block, without the sweep, so that only the command acts."""
-    await coordinator.open(sweep=False, tolerate_unreachable=tolerate_unreachable)
+    with tolerate_unsafe_servers():
+        await coordinator.open(sweep=False, tolerate_unreachable=tolerate_unreachable)
     try:
         yield
     finally:

@@ -108,18 +108,9 @@ STATUS_HIDDEN = "it reports its status only to root, and its page /metrics canno
 STATUS_HIDDEN_HINT = "upgrade it to 3.5.32, 3.6.12 or later, or let this machine reach that page"
 
 
-async def read_cluster_status(etcd: EtcdStore, location: EtcdURL) -> EtcdMemberStatus:
-    """Return the cluster's status and log any risks. Raises `LogUnavailable`."""
-    members = await etcd.status()
+def identify_cluster(members: Sequence[EtcdMemberStatus], location: EtcdURL) -> EtcdMemberStatus:
+    """Return the cluster's status, and warn if that is hidden. Raises `LogUnavailable`."""
     cluster = first_reachable_member(members, location)
-    problem, fix = describe_known_bugs(
-        distinct_versions(members), await count_voters(etcd, members)
-    )
-    if problem:
-        message = "the decision log {place} may lose decisions: {flaw}; {fix}"
-        emit(
-            logger, logging.WARNING, "old-etcd", message, place=str(location), flaw=problem, fix=fix
-        )
     if cluster.restore_counter is None:
         message = "the decision log {place} may not notice that etcd was restored: {reason}; {fix}"
         emit(

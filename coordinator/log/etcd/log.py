@@ -5,15 +5,17 @@ A write is acknowledged once a majority has it on disk.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from ...config import Settings
-from ...participant import Finding, LogCheck
+from ...participant import Finding, Level, LogCheck
 from ...stores.base import StoreIdentity
 from ...stores.etcd.client import EtcdStore
-from ...stores.etcd.messages import EtcdURL
+from ...stores.etcd.messages import EtcdMemberStatus, EtcdURL
 from ..kv.log import KeyValueLog
 from ..kv.store import LogStore, raise_as_unavailable
-from .check import check_log, find_space_shortage
-from .cluster import first_reachable_member, read_cluster_status
+from .check import check_log, check_version, find_space_shortage
+from .cluster import count_voters, first_reachable_member, identify_cluster
 from .compaction import EtcdCompactor
 
 
@@ -25,13 +27,21 @@ class EtcdLog(KeyValueLog):
     def __init__(self, location: EtcdURL) -> None:
         super().__init__(location, location.prefix)
         self._compaction: EtcdCompactor | None = None
+        self._members: Sequence[EtcdMemberStatus] = ()
 
     def _connect(self) -> EtcdStore:
         return EtcdStore(self.location)
 
     async def _read_origin(self, client: EtcdStore) -> StoreIdentity:
         self._compaction = EtcdCompactor(client, self.location.prefix)
-        return await read_cluster_status(client, self.location)
+        self._members = await client.status()
+        return identify_cluster(self._members, self.location)
+
+    async def find_unsafe_version(self) -> Finding | None:
+        """Implement `VersionedLog.find_unsafe_version`."""
+        assert isinstance(self._client, EtcdStore)
+        finding = check_version(self._members, await count_voters(self._client, self._members))
+        return None if finding.level is Level.OK else finding
 
     async def _confirm_rollback(
         self, client: EtcdStore, before: StoreIdentity

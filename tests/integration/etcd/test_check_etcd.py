@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
+from pathlib import Path
 
 import msgspec
 import pytest
 
+from syncpoint import ConfigurationError, Coordinator
+from syncpoint._operations.cli import app
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.embedded.etcd import QUICK, EmbeddedEtcd
 from syncpoint.coordinator.errors import LogFull
@@ -147,30 +151,27 @@ def test_check_reports_versions_that_lose_data(
     assert finding.fix == (f"upgrade etcd to {fix} or later, one member at a time" if fix else "")
 
 
-async def test_open_warns_of_affected_single_member(
+async def test_only_commands_open_an_affected_single_member(
     etcd_servers: dict[str, EmbeddedEtcd],
     etcd_three: EmbeddedEtcd,
     monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
+    tmp_path: Path,
 ) -> None:
     """The oldest available server has the fix, so the table of affected versions is patched."""
-
-    async def open_one(servers: EmbeddedEtcd) -> Finding:
-        url = f"etcd://{servers[0].address}/{new_prefix()}"
-        harness = LogHarness(lambda: EtcdLog(EtcdURL.parse(url)))
-        await harness.open()
-        await harness.close()
-        return (await run_check(url))["version"]
-
-    old = ensure_running(etcd_servers["old"])
-    assert (await open_one(old)).level is OK and "old-etcd" not in logged_events(caplog)
+    url = f"etcd://{ensure_running(etcd_servers['old'])[0].address}/{new_prefix()}"
+    async with Coordinator(url, cluster="shop"):
+        pass
     alone = msgspec.structs.replace(cluster.DATA_LOSS_BUGS[1], fixed_in=(99,))
     monkeypatch.setattr(cluster, "DATA_LOSS_BUGS", (alone,))
-    assert (await open_one(old)).level is MUST and logged_events(caplog).count("old-etcd") == 1
-    assert "single member that is killed" in caplog.text and "upgrade etcd to 99" in caplog.text
-    # The url names one of three.
-    assert (await open_one(etcd_three)).level is OK and logged_events(caplog).count("old-etcd") == 1
-
-
-def logged_events(caplog: pytest.LogCaptureFixture) -> list[str]:
-    return [getattr(record, "what", "") for record in caplog.records]
+    for sweep in (True, False):
+        with pytest.raises(ConfigurationError, match=r"member that is killed.*upgrade etcd to 99"):
+            await Coordinator(url, cluster="shop").open(sweep=sweep)
+    assert (await run_check(url))["version"].level is MUST
+    config = tmp_path / "syncpoint.toml"
+    config.write_text(f'cluster = "shop"\nlog = "{url}"\n')
+    copy = ["log", "copy", url, f"sqlite:///{tmp_path}/log.db"]
+    for line in (["recover", "--config", str(config)], copy):
+        assert await asyncio.to_thread(app, line, standalone_mode=False) == 0
+    one_of_three = f"etcd://{etcd_three[0].address}/{new_prefix()}"
+    async with Coordinator(one_of_three, cluster="shop"):
+        pass

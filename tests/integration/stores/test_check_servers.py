@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from syncpoint import Coordinator
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.log import consul as of_consul
@@ -80,7 +81,7 @@ def test_check_evaluates_consul_servers() -> None:
     assert [finding.subject for finding in of_consul.evaluate_servers(three, None)] == ["servers"]
 
 
-def test_zookeeper_that_can_lose_writes_is_noted() -> None:
+def test_zookeeper_that_can_lose_writes_must_change() -> None:
     servers = {
         "3.8.7": "leader",
         "3.9.3": "follower",
@@ -94,4 +95,17 @@ def test_zookeeper_that_can_lose_writes_is_noted() -> None:
     }
     findings = [each for each in of_zookeeper.evaluate_statuses(statuses) if "3.9.4" in each.fix]
     assert [each.message.split()[0] for each in findings] == ["3.8.7", "3.9.3"]
-    assert all(each.level is Level.NOTE for each in findings)
+    assert all(each.level is Level.MUST_CHANGE for each in findings)
+
+
+async def test_service_rejects_zookeeper_that_loses_decisions(
+    zookeeper: EmbeddedZooKeeper, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The available server is safe, so the minimum version is patched."""
+    coordinator = Coordinator(zookeeper.url(new_prefix()), cluster="shop")
+    monkeypatch.setattr(of_zookeeper, "_MIN_DURABLE_VERSION", (99,))
+    async with coordinator:  # a single server has no elections
+        pass
+    monkeypatch.setattr(of_zookeeper, "_MIN_VERSION", (99,))
+    with pytest.raises(ConfigurationError, match=r"is unsafe: .* is ZooKeeper 3\.9"):
+        await coordinator.open()
