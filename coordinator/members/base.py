@@ -39,6 +39,7 @@ class SagaCounters(msgspec.Struct, omit_defaults=True):
     of `engine.statistics.stats`, and `seconds` its sum. `undeclared` counts the undeclared
     exceptions of each saga function, and `completed` its completed sagas. `undone` counts the sagas
     that a step's undeclared error made compensate, by the joined function, step and error class.
+    `dropped_events` counts the committed events that their sagas could no longer take.
     """
 
     finished: dict[str, int] = {}
@@ -48,6 +49,7 @@ class SagaCounters(msgspec.Struct, omit_defaults=True):
     undeclared: dict[str, int] = {}
     undone: dict[str, int] = {}
     completed: dict[str, int] = {}
+    dropped_events: int = 0
 
 
 class InFlightTransaction(msgspec.Struct, frozen=True):

@@ -24,6 +24,11 @@ from tests.released.versions import RELEASE_0_9_0
 RECORD = RELEASE_0_9_0 / "surface.json"
 OPEN = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 OPENAPI_PROSE = ("description", "summary", "title", "version")
+BULK_FILTERS = {
+    "AskMany": "older_than owner participant",
+    "AskManySagas": "activity error function operation prefix service since state step until",
+}
+"""These are nullable and default to null, because an empty value is rejected."""
 BREAKS = (
     "had exhausted='compensate'",
     "had ordered=False",
@@ -31,7 +36,13 @@ BREAKS = (
     "had undeclared_errors='compensate'",
     "had unenlisted_work='warn'",
     " --no-sagas is gone",
-    '[serve] has no "lra_loopback"',
+    '[serve] has no "lra_loopback" any more',
+    *(
+        f" {schema} properties {name} {change}"
+        for schema, names in BULK_FILTERS.items()
+        for name in names.split()
+        for change in ("type is gone", "default was , and is None", "default was 0.0, and is None")
+    ),
     " cron-step is gone",
     " context is gone",
     " enqueued-in-atomic is gone",

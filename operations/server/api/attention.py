@@ -62,7 +62,8 @@ def list_attention_items(
 ) -> AttentionList:
     """List all that needs an operator, or `only` one group's items, and all groups."""
     others: dict[tuple[str, str, str], list[AttentionItem]] = {}
-    for item in () if poll.snapshot is None else _transaction_items(poll.snapshot):
+    transactions = () if poll.snapshot is None else _transaction_items(poll.snapshot)
+    for item in (*transactions, *_dropped_event_items(poll)):
         function = item.description.name if item.description else ""
         others.setdefault((item.kind, function, item.where), []).append(item)
     groups: list[AttentionGroup] = []
@@ -143,6 +144,22 @@ def _consumer_items(
         blocked.setdefault(each.failure, []).append(item)
     for error, items in blocked.items():
         yield FailureKind(error=error), len(items), items
+
+
+def _dropped_event_items(poll: PollResult) -> Iterator[AttentionItem]:
+    for service, dropped_ms in poll.dropped_events.items():
+        yield AttentionItem(
+            kind="event dropped",
+            subject=service,
+            where=service,
+            since_ms=dropped_ms,
+            evidence="a transaction committed an event that its saga could no longer take.",
+            next=(
+                "Find `event-dropped` in the service's log, which names the saga and the event, "
+                "and check whether the transaction's work must be undone."
+            ),
+            page="/needs",
+        )
 
 
 def _transaction_items(snapshot: ClusterSnapshot) -> Iterator[AttentionItem]:

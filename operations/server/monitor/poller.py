@@ -33,6 +33,7 @@ from syncpoint.saga.journal.monitor import SagaMonitor
 from ...admin.collect import take_snapshot
 from ...admin.consumer_watch import ConsumerWatch
 from ...admin.due import list_unknown_sagas, measure_schedules_and_outboxes
+from ...admin.missing_workers import MissingWorkerReporter
 from ...admin.sagas import SagaSurvey, list_locks_by_run, survey_sagas
 from ...admin.transaction_views import (
     ClusterSnapshot,
@@ -66,6 +67,8 @@ LOCK_POLL_INTERVAL = 10.0
 MAX_IDLE_DELAY = 60.0
 REFRESH_TIMEOUT = 5.0
 """How long a request waits for a fresh poll before it gets the previous result."""
+DROPPED_EVENT_MINUTES = 15
+"""How long a dropped event is shown."""
 MAX_CHANGES = 100
 COMPARE_BATCH_SIZE = 2_000
 MAX_STATUS_LOOKUPS = 20
@@ -90,6 +93,7 @@ class ClusterPoller:
         self._coordinator = coordinator
         self._sagas = SagaMonitor()
         self.workers = self._sagas.workers
+        self._missing_workers = MissingWorkerReporter(self.workers)
         self._due_sagas: Sequence[DueWork] = ()
         self._other_due: Sequence[DueWork] = ()
         self._announced_due: object = []
@@ -234,6 +238,7 @@ class ClusterPoller:
         self._coordinator.measures._problems = problems
         survey = await survey_sagas(self._coordinator, self._sagas, members)
         self._set_due_sagas(survey.due)
+        self._missing_workers.report(survey.stuck, self._other_due, now_ms())
         self._has_surveyed.set()
         stats = self._coordinator.measures.sagas
         stats.log_census = survey.census
@@ -316,9 +321,11 @@ class ClusterPoller:
             snapshot.members, counts[TransactionViewState.IN_DOUBT], len(survey.stuck)
         )
         due = [msgspec.structs.replace(work, oldest_seconds=None) for work in self.due]
+        dropped = self.history.services.find_dropped_events(at_ms - DROPPED_EVENT_MINUTES * 60_000)
         same = (
             not (pairs or previous.problem)
             and due == self._announced_due
+            and dropped == previous.dropped_events
             and sagas == self._sagas.versions
             and (survey.stuck, saga_locks) == (previous.survey.stuck, previous.saga_locks)
             and _cluster_fingerprint(previous.snapshot) == _cluster_fingerprint(snapshot)
@@ -336,6 +343,7 @@ class ClusterPoller:
             survey=survey,
             services=ServiceSurvey.build(snapshot.members, survey, now_ms(), overdue_after),
             saga_locks=saga_locks,
+            dropped_events=dropped,
             sagas=self._sagas.running,
             changes=(await self._record_changes(pairs, at_ms))[-MAX_CHANGES:],
             changed=len(pairs),
@@ -400,6 +408,7 @@ class PollResult(msgspec.Struct, frozen=True, dict=True):
             there.
         sagas: The number of running sagas per member.
         saga_locks: The names of the locks that sagas hold, by run. Empty if no saga is stuck.
+        dropped_events: The time of the latest dropped event, by service, while it is recent.
         problem: Why the poll failed, in which case the other fields are from an earlier poll.
     """
 
@@ -414,6 +423,7 @@ class PollResult(msgspec.Struct, frozen=True, dict=True):
     in_doubt_counts: Counter[str] = msgspec.field(default_factory=Counter)
     survey: SagaSurvey = msgspec.field(default_factory=SagaSurvey)
     services: ServiceSurvey = msgspec.field(default_factory=ServiceSurvey)
+    dropped_events: Mapping[str, int] = {}
     saga_locks: Mapping[str, Sequence[str]] = msgspec.field(default_factory=dict)
     sagas: Counter[str] = msgspec.field(default_factory=Counter)
     changes: Sequence[TransactionChange] = ()

@@ -177,11 +177,17 @@ class ServiceHistory:
             if self._failed_ms.get((counter, label, service), -1) >= since_ms
         ]
 
+    def find_dropped_events(self, since_ms: int) -> dict[str, int]:
+        """Return when each service last dropped a committed event, if it has since `since_ms`."""
+        services = self.list_failed("dropped", since_ms)
+        return {service: self._failed_ms["dropped", "", service] for service in services}
+
 
 def _count_failures(counters: MemberCounters) -> Counter[tuple[str, str]]:
     counters = counters.exclude_internal()
     sagas = counters.sagas or SagaCounters()
     counts = Counter({("failed", ""): counters.failed, ("unknown", ""): counters.unknown})
+    counts["dropped", ""] = sagas.dropped_events
     counts.update({("undeclared", label): count for label, count in sagas.undeclared.items()})
     counts.update({("undone", label): count for label, count in sagas.undone.items()})
     return counts

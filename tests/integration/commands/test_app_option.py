@@ -158,6 +158,18 @@ def test_removed_option_names_its_fix(command, capsys: pytest.CaptureFixture[str
     assert "only workers run sagas: omit it" in capsys.readouterr().err
 
 
+def test_daemon_logs_an_error_for_a_due_saga_without_a_worker(shop: Path) -> None:
+    source = SHOP.replace('cluster="shop"', 'cluster="shop", settings=Settings(overdue_after=1)')
+    (shop / "shop.py").write_text(f"from syncpoint import Settings\n{source}")
+    with daemon(shop, *APP) as server:
+        (error,) = server.wait_for(
+            lambda: [record for record in server.records() if record.get("what") == "no-worker"]
+        )
+    assert (error["function"], error["service"], error["count"]) == ("place_order", "shop", 1)
+    assert "`syncpoint worker --app shop:coordinator`" in error["message"]
+    assert not list_charging_processes(shop)
+
+
 def test_daemon_leaves_sagas_and_its_actions_to_workers(shop: Path) -> None:
     park_order(shop)
     with daemon(shop, *APP) as server:

@@ -286,6 +286,7 @@ def test_outbox_relay_leaves_sagas_to_workers(
     database: str, broker: Brokers, topic: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     config = write_config(tmp_path, create_outbox_table(database), broker.bootstrap_servers)
+    config.write_text(f"{config.read_text()}\n[settings]\noverdue_after = 1\n")
     (tmp_path / "shop.py").write_text(RELAY_APP)
     relay = ["-m", "syncpoint", "outbox", "relay", "events", "--app", "shop:coordinator"]
     with subprocess.Popen(
@@ -297,6 +298,8 @@ def test_outbox_relay_leaves_sagas_to_workers(
             asyncio.run(send(Shop(database), topic))
             asyncio.run(until_published(database))
             assert not has_schedule(config, capsys)
+            assert main(["sagas", "start", "close_books", "--config", str(config)]) == 0
+            assert any("sagas of close_books are due (1)" in line for line in process.stderr)
         finally:
             process.terminate()
 

@@ -6,6 +6,7 @@ import asyncio
 import json
 import subprocess
 import sys
+from contextvars import Context
 
 import pytest
 from prometheus_client import CollectorRegistry, generate_latest
@@ -239,6 +240,32 @@ async def test_saga_is_due_after_a_cancellation_or_the_end_of_a_child(shop, kind
     assert (await admin.post(path, json=request | {"dry_run": False})).is_success
     due = (await shop.poll())[0]["due"]
     assert [(work["kind"], work["count"]) for work in due] == [("woken", 1)]
+
+
+async def test_dropped_event_needs_attention_for_a_while(shop, monkeypatch):
+    await shop.poll()
+    handle = await shop.order.with_id("late").start("event")
+
+    async def finish():
+        await shop.sagas.send("late", "go")
+        await handle.result()
+
+    async with shop.coordinator.transaction():
+        await shop.sagas.send("late", "go")
+        await asyncio.create_task(finish(), context=Context())
+
+    async def list_needs():
+        return (await shop.poll())[1]
+
+    (item,) = await until(list_needs)
+    assert item["kind"] == "event dropped"
+    overview, _ = await shop.poll()
+    assert overview["needs"] == 1
+    assert [alert["name"] for alert in overview["alerts"]] == ["event dropped"]
+    for page in ("/needs", "/"):
+        assert "its saga could no longer take" in (await shop.get(page)).text
+    monkeypatch.setattr("syncpoint._operations.server.monitor.poller.DROPPED_EVENT_MINUTES", -1)
+    assert await list_needs() == []
 
 
 async def test_waiting_sagas_are_stuck_only_when_due_without_a_worker(shop, monkeypatch):
