@@ -55,6 +55,11 @@ BEGIN
             MESSAGE = 'function {TRIGGER} and table ' || outbox || ' have different owners',
             HINT = 'Run syncpoint schema --apply as an administrator.';
     END IF;
+    IF current_setting('transaction_read_only') = 'on' THEN
+        RAISE read_only_sql_transaction USING
+            MESSAGE = 'a record cannot be ordered, because its transaction became read-only after '
+                || 'send(). Fix: use no read-only session in it, or pass ordered=False to Kafka()';
+    END IF;
     SELECT array_agg(transaction::text::bigint) INTO xids
       FROM pg_prepared_xacts WHERE database = current_database();
     EXECUTE 'UPDATE ' || outbox || ' SET id = DEFAULT, prepared_before = $1'
