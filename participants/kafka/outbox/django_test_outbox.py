@@ -37,12 +37,13 @@ class _SavepointExecutor:
         self._connection = connection
         self._ids = ids
 
-    def execute(self, statement: str, parameters: Sequence[Any]) -> None:
+    def execute(self, statement: str, parameters: Sequence[Any]) -> int:
         from ...postgres.sql.parameters import bind_parameters  # needs psycopg
 
         statement, values = bind_parameters(statement, parameters, "decode(%s, 'hex')")
         with self._connection.cursor() as cursor:
             cursor.execute(f"{statement} RETURNING id", [value.hex() for value in values])
             self._ids.extend(row[0] for row in cursor)
+            return int(cursor.rowcount)
 
     execute_last = execute

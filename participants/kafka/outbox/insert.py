@@ -28,7 +28,8 @@ def build_insert(
 ) -> tuple[str, list[Any]]:
     """Return the statement and parameters that insert these records in order.
 
-    If `transaction` is given, the relay publishes them only when all of its rows are visible.
+    If `transaction` is given, the relay publishes them only when all of its rows are visible. A
+    WHERE clause can be appended to the statement.
     """
     columns = "participant, topic, partition"
     selected = "%s, %s, %s::int"
@@ -41,7 +42,7 @@ def build_insert(
         selected += ", 'epoch'::timestamptz + %s::bigint * interval '1 microsecond'"
         parameters.append(encode_transaction(transaction))
     if len(records) == 1:  # the server plans this form faster
-        source = f"VALUES ({selected}, {_RECORD})"
+        source = f"SELECT {selected}, {_RECORD}"
     else:
         rows = ", ".join([f"({_RECORD})"] * len(records))
         source = f"SELECT {selected}, * FROM (VALUES {rows}) AS record"

@@ -34,6 +34,7 @@ from syncpoint.coordinator.stores.postgresql.ddl import ADMIN_FIX, WITHOUT_CREAT
 from syncpoint.coordinator.transaction.context import require_running, required_for_write
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
+from ...local.connections import run_blocking
 from ..producer.records import (
     Batch,
     KafkaRecord,
@@ -46,6 +47,7 @@ from .consumer_tables import CONSUMER_TABLES, RETRY_REQUESTS
 from .django_test_outbox import DjangoTestOutbox
 from .insert import MAX_ROWS_PER_INSERT as MAX_ROWS_PER_INSERT
 from .insert import build_insert, split_records
+from .location import OutboxLocation
 from .relay_signal import RelaySignal
 from .table import CACHES_IDS, DEFINITION, LACKS_TRIGGER, ORDERED_DEFINITION, TRIGGER
 from .table import CREATE as CREATE
@@ -216,6 +218,7 @@ class Outbox:
         self.name = name
         self.ordered = ordered
         self.signal = RelaySignal(name)
+        self.location = OutboxLocation(self)
         self.django_tests = DjangoTestOutbox()
         self._definition = ORDERED_DEFINITION if ordered else DEFINITION
         self._configured = check_name(database) if isinstance(database, str) else database
@@ -296,7 +299,7 @@ class Outbox:
         executor = executor or self._blocking_executor()
         for records in split_records(send.records):
             with _doom_on_error(transaction), self.translate_errors():
-                self._insert(executor, transaction, send, records)
+                run_blocking(self._insert(executor, transaction, send, records))
         return complete_future(Future())
 
     def reject_offsets(self, method: str, *, blocking: bool) -> TransactionError:
@@ -322,19 +325,22 @@ class Outbox:
             alias.join()  # so that the branch is on Django's connection
         return self.database._outbox_drivers.blocking_executor()
 
-    def _insert(
+    async def _insert(
         self,
         executor: Any,
         transaction: RunningTransaction,
         send: OutboxSend,
         records: list[KafkaRecord],
-    ) -> Any:
+    ) -> None:
         may_have_other_branch = self._has_other_participants or transaction.is_callee
         awaited = transaction.id_in_logs if may_have_other_branch else None
-        insert = build_insert(self.name, send.topic, send.partition, records, self.ordered, awaited)
+        statement, values = build_insert(
+            self.name, send.topic, send.partition, records, self.ordered, awaited
+        )
         # A record is often a transaction's last statement, which can carry the check for COMMIT.
         may_be_last = len(records) == len(transaction.driver.core.branches) == 1
-        return executor.execute_last(*insert) if may_be_last else executor.execute(*insert)
+        execute = executor.execute_last if may_be_last else executor.execute
+        await self.location.insert_in_branch(execute, (statement, values), transaction.blocking)
 
     @contextmanager
     def translate_errors(self) -> Iterator[None]:

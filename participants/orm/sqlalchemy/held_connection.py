@@ -7,22 +7,16 @@ the branch and cannot reach the outbox, or if the connection is read-only and se
 
 from __future__ import annotations
 
-import logging
 from contextlib import closing
 from contextvars import ContextVar
-from functools import cache
 from typing import Any, NamedTuple
 
 from sqlalchemy import Connection, Engine
-
-from syncpoint.coordinator.runtime.log_setup import emit
 
 from .local_settings import build_settings, use_driver
 from .participant_pool import is_defined_in, sets_up_connections
 from .shared_connection import LIBPQ_IDLE
 from .state import LocalSettings, ORMConnectionState
-
-logger = logging.getLogger("syncpoint.postgres")
 
 is_for_outbox: ContextVar[bool] = ContextVar("syncpoint_is_for_outbox", default=False)
 """True during a checkout for `send()`."""
@@ -62,7 +56,7 @@ def allows_sharing(engine: Engine) -> bool:
 
 
 def find_conflicting_settings(
-    held: Connection, engine: Engine, settings: LocalSettings, participant: str
+    held: Connection, engine: Engine, settings: LocalSettings
 ) -> LocalSettings:
     """Return nothing if a connection can be shared, or else the statements for its path and role.
 
@@ -79,7 +73,7 @@ def find_conflicting_settings(
     with use_driver(held) as driver, closing(driver.cursor()) as cursor:
         own = _read_state(cursor)
         if is_for_outbox.get():
-            has_conflict = own.is_read_only or _misses_outbox(held, cursor, own, participant)
+            has_conflict = own.is_read_only or _misses_outbox(held, cursor, own)
         else:
             has_custom_setting = any("." in name for name in names)
             selects_tenant = own.has_changed_path or own.role != "none" or has_custom_setting
@@ -90,7 +84,7 @@ def find_conflicting_settings(
     return build_settings(held.dialect, {"search_path": own.search_path, "role": own.role})
 
 
-def _misses_outbox(held: Connection, cursor: Any, own: _State, participant: str) -> bool:
+def _misses_outbox(held: Connection, cursor: Any, own: _State) -> bool:
     """Return True if `send()` would fail, or if SET has removed the shared outbox from the path."""
     if own.outbox_schema is None:
         return own.outbox_count > 0
@@ -101,9 +95,7 @@ def _misses_outbox(held: Connection, cursor: Any, own: _State, participant: str)
     if shared_schema in (None, own.outbox_schema):
         return False
     # A path with both tables states their order, and another connection would lack the role.
-    uses_shared = shared_schema not in own.schemas and own.role == "none"
-    _warn_of_two_outboxes(participant, uses_shared)
-    return uses_shared
+    return shared_schema not in own.schemas and own.role == "none"
 
 
 def _may_have_engine_path(held: Connection) -> bool:
@@ -127,14 +119,3 @@ def _is_idle(driver: Any) -> bool:
 
 def _is_read_only(bind: Connection | Engine) -> bool:
     return bool(bind.get_execution_options().get("postgresql_readonly"))
-
-
-@cache
-def _warn_of_two_outboxes(participant: str, uses_shared: bool) -> None:
-    owner = "engine" if uses_shared else "session"
-    message = (
-        "a session of {participant} has set a search_path that leads to another outbox table than "
-        "its engine's, and send() writes to the {owner}'s table. Fix: drop the table that no relay "
-        "reads, or call session.connection() first to choose the session's table"
-    )
-    emit(logger, logging.WARNING, "two-outboxes", message, participant=participant, owner=owner)

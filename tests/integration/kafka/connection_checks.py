@@ -149,13 +149,33 @@ async def setup_errors_name_fix_but_not_record(caller, url):
     assert_stored(url, ["allowed"], 0)
 
 
-async def record_follows_search_path(caller, url):
+async def outbox_of_tenant_is_refused(caller, url):
+    async def send_on_each_path(paths):
+        for path in paths:
+            async with caller.transaction():
+                await caller.execute(f"SET LOCAL search_path = {path}")
+                if path != "tenant, public":
+                    await caller.send(path)
+                    continue
+                with pytest.raises(ConfigurationError, match=r"tenant\.sync.*public\.sync.*Fix"):
+                    await caller.send(path)
+                await caller.execute(WRITE)
+
+    async def send_in_global_transaction(path):
+        await caller.enlist_driver()
+        await caller.execute(f"SET LOCAL search_path = {path}")
+        await caller.send("global")
+        if caller.kind in ORM_KINDS:
+            await resolve(caller.connection.commit())
+
+    await send_on_each_path(["public"] * 6)  # psycopg prepares the statement
     query(url, f"CREATE SCHEMA tenant; SET search_path = tenant; {CREATE}")
-    for path in ("tenant, public", "other, public"):
-        async with caller.transaction():
-            await caller.execute(f"SET LOCAL search_path = {path}")
-            await caller.send(path)
-    assert (read_values(url, "tenant"), read_values(url)) == (["tenant, public"], ["other, public"])
+    await send_on_each_path(["tenant, public", "other, public", "tenant, public"])
+    with pytest.raises(ConfigurationError, match=r"search_path leads to another.*public\.sync"):
+        await caller.run_global(lambda: send_in_global_transaction("tenant, public"))
+    await caller.run_global(lambda: send_in_global_transaction("public, tenant"))
+    assert_stored(url, [*["public"] * 6, "other, public", "global"], 2)
+    assert read_values(url, "tenant") == []
 
 
 async def record_continues_current_span(caller, url):
@@ -209,7 +229,7 @@ CHECKS = (
     wrong_form_raises_without_await,
     other_mode_is_rejected,
     setup_errors_name_fix_but_not_record,
-    record_follows_search_path,
+    outbox_of_tenant_is_refused,
     record_continues_current_span,
     joined_object_equals_plain_send,
 )

@@ -60,14 +60,20 @@ async def commit_wakes_the_relay(caller, url):
         caller.kafka._outbox.signal.relays = ()
 
 
-async def alias_must_have_address_of_outbox(caller, url):
-    for alias, message in (("other", r"connections\['default'\]"), ("lite", "uses sqlite")):
-        with pytest.raises(ConfigurationError, match=message):
+async def alias_must_lead_to_outbox(caller, url):
+    for alias, message in (("other", "no table"), ("lite", "uses sqlite")):
+        with pytest.raises(ConfigurationError, match=message), transaction.atomic(alias):
             caller.events.send("orders", alias, connection=connections[alias])
     for alias in ("default", "same"):
         with transaction.atomic(alias):
             caller.events.send("orders", alias, connection=connections[alias])
     assert read_values(url) == ["default", "same"]
+
+
+async def first_send_counts_as_one_query(caller, url):
+    fresh = Caller(caller.kind, connection, caller.database)
+    with transaction.atomic(), TestCase().assertNumQueries(1):
+        await fresh.send("")
 
 
 async def swallowed_server_error_runs_no_commit_hook(caller, url):
@@ -137,7 +143,8 @@ def main(variant, url):
         each_thread_and_child_uses_its_own_transaction,
         autocommit_is_rejected,
         commit_wakes_the_relay,
-        alias_must_have_address_of_outbox,
+        alias_must_lead_to_outbox,
+        first_send_counts_as_one_query,
         swallowed_server_error_runs_no_commit_hook,
         *CHECKS,
         error_in_atomic_has_advice_for_django,

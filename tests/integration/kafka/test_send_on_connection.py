@@ -205,17 +205,6 @@ async def test_object_without_postgresql_transaction_is_rejected(url):
         await on_session(Session(create_engine("sqlite://")), url).send()
 
 
-@pytest.mark.parametrize("kind", ["psycopg-sync", "psycopg2-sync", "asyncpg-async-session"])
-async def test_other_database_is_reported_once(url, other_url, kind, caplog):
-    async with open_caller(kind, other_url) as own, own.transaction():
-        await own.send()
-        assert not caplog.records
-        mistaken = Caller(kind, own.connection, PostgreSQL("ledger", url))
-        await mistaken.send()
-        await mistaken.send()
-    assert caplog.text.count("its relay does not publish") == 1
-
-
 def test_send_outside_transaction_names_connection(url):
     events = on_session(None, url).kafka
     for api in (events, events.blocking):
@@ -367,7 +356,7 @@ async def test_joined_record_in_rolled_back_savepoint_of_other_session_aborts(ur
             await caller.execute(WRITE)
             caller.connection.commit()
 
-        with pytest.raises(TransactionAborted, match="undid that work too"):
+        with pytest.raises(TransactionAborted, match="undone that work too"):
             await caller.run_global(send)
     assert_stored(url, [], 0)
 

@@ -20,10 +20,10 @@ from sqlalchemy import create_engine, event, exc, insert, text
 from sqlalchemy.orm import Session
 from sqlalchemy.util import await_only, greenlet_spawn
 
-from syncpoint import Coordinator, TransactionAborted, TransactionError
+from syncpoint import ConfigurationError, Coordinator, TransactionAborted, TransactionError
 from syncpoint.kafka import Kafka
 from syncpoint.participants.kafka.outbox.table import ORDERED_DEFINITION
-from syncpoint.participants.orm.sqlalchemy import held_connection
+from syncpoint.postgres import PostgreSQL
 from tests.integration.orm import notes_app
 from tests.integration.orm.notes_app import App, Note, count, on
 
@@ -110,7 +110,6 @@ async def make(database, driver, second_database):
         await shop.coordinator.open()
         return shop
 
-    held_connection._warn_of_two_outboxes.cache_clear()
     with socket.socket() as brokers:  # an outbox does not need them
         brokers.bind(("127.0.0.1", 0))
         yield make
@@ -141,24 +140,26 @@ async def test_send_avoids_a_connection_that_cannot_reach_the_outbox(make, form,
 
 
 @every_driver
-@pytest.mark.parametrize("has_copy", [False, True])
-async def test_burst_follows_the_path_without_a_second_connection(app, caplog, has_copy):
-    if has_copy:
-        app.administer(COPY_OUTBOX)
+async def test_burst_follows_the_path_without_a_second_connection(app):
     endpoints = [partial(app.place, key=key) for key in range(1, 5)]
     await asyncio.gather(*(app.serve(each, f"{SET_PATH}, public") for each in endpoints))
-    schema = TENANT if has_copy else "public"
-    assert app.count_rows(f"{schema}.syncpoint_outbox", f"{TENANT}.note") == [4, 8]
-    assert caplog.text.count("writes to the session's table") == has_copy
+    assert app.count_rows("syncpoint_outbox", f"{TENANT}.note") == [4, 8]
 
 
 @every_driver
-async def test_path_without_the_shared_outbox_does_not_select_a_copy(make, caplog):
+async def test_path_that_prefers_a_copy_is_refused(app):
+    app.administer(COPY_OUTBOX)
+    with pytest.raises(ConfigurationError, match="no relay would publish"):
+        await app.serve(app.place, f"{SET_PATH}, public")
+    assert app.count_rows(f"{TENANT}.syncpoint_outbox", f"{TENANT}.note") == [0, 0]
+
+
+@every_driver
+async def test_path_without_the_shared_outbox_does_not_select_a_copy(make):
     app = await make(pool_size=2)
     app.administer(COPY_OUTBOX)
     await app.serve(app.place, SET_PATH)
     assert app.count_rows("syncpoint_outbox", f"{TENANT}.note") == [1, 1]
-    assert "writes to the engine's table" in caplog.text
 
 
 @sampled
@@ -214,7 +215,7 @@ async def test_role_that_cannot_send_still_applies_to_its_session(make):
 
 
 @sampled
-@pytest.mark.parametrize("case", ["cannot send", "sends", "has a copy", "read-only"])
+@pytest.mark.parametrize("case", ["cannot send", "sends", "read-only"])
 async def test_provided_session_sees_only_the_rows_of_the_role(app, case):
     def endpoint(session):
         session.add(note := Note(id=3))
@@ -228,9 +229,9 @@ async def test_provided_session_sees_only_the_rows_of_the_role(app, case):
         f"ALTER TABLE note ENABLE ROW LEVEL SECURITY; GRANT SELECT ON note TO {app.role}; "
         f"CREATE POLICY own ON note TO {app.role} USING (body = current_user)"
     )
-    if sends := case in ("sends", "has a copy"):
+    if sends := case == "sends":
         app.administer(f"GRANT INSERT ON syncpoint_outbox, {TENANT}.syncpoint_outbox TO {app.role}")
-    statements = {"has a copy": SET_PATH, "read-only": "SET default_transaction_read_only = on"}
+    statements = {"read-only": "SET default_transaction_read_only = on"}
     await app.serve(endpoint, f"SET ROLE {app.role}", statements.get(case, "SELECT 1"))
 
 
@@ -292,14 +293,16 @@ async def test_other_work_finds_tables_that_only_the_tenant_has(app):
 
 
 @sampled
-async def test_session_that_is_used_first_chooses_the_outbox(app):
+async def test_session_that_is_used_first_cannot_choose_a_copy(app):
     def endpoint(session):
         session.connection()
-        app.send()
+        with suppress(ConfigurationError):
+            app.send()
 
     app.administer(COPY_OUTBOX)
-    await app.serve(endpoint, SET_PATH)
-    assert app.count_rows("syncpoint_outbox", f"{TENANT}.syncpoint_outbox") == [0, 1]
+    with pytest.raises(TransactionAborted, match="no relay would publish"):
+        await app.serve(endpoint, SET_PATH)
+    assert app.count_rows("syncpoint_outbox", f"{TENANT}.syncpoint_outbox") == [0, 0]
 
 
 def run_on_connect(statement, connection, *_):
@@ -309,11 +312,12 @@ def run_on_connect(statement, connection, *_):
 
 
 @sampled
-async def test_role_stays_if_no_other_can_send(app):
+async def test_role_that_can_only_write_to_a_copy_is_refused(app):
     app.administer(f"{COPY_OUTBOX}; GRANT INSERT ON {TENANT}.syncpoint_outbox TO {app.role}")
     event.listen(app.engine, "connect", partial(run_on_connect, "SET ROLE pg_monitor"))
-    await app.serve(app.place, SET_PATH, f"SET ROLE {app.role}")
-    assert app.count_rows("syncpoint_outbox", f"{TENANT}.syncpoint_outbox") == [0, 1]
+    with pytest.raises(ConfigurationError, match="no relay would publish"):
+        await app.serve(app.place, SET_PATH, f"SET ROLE {app.role}")
+    assert app.count_rows("syncpoint_outbox", f"{TENANT}.syncpoint_outbox") == [0, 0]
 
 
 @pytest.mark.parametrize(
@@ -323,11 +327,22 @@ async def test_path_of_the_engine_needs_no_second_connection(make, database, mon
     def connect():
         return run_on_connect(SET_PATH, psycopg.connect(database))
 
-    if hook == "creator":
+    async def configure(connection):
+        await connection.execute(SET_PATH)
+
+    def create_participant(name, given, **options):
+        if name == "notes":
+            engine = getattr(given, "sync_engine", given)
+            event.listen(engine, "connect", partial(run_on_connect, SET_PATH))
+            if engine.driver != "psycopg":  # the relay cannot use this engine
+                options["configure"] = configure
+        return PostgreSQL(name, given, **options)
+
+    if hook == "connect":
+        monkeypatch.setattr(notes_app, "PostgreSQL", create_participant)
+    else:
         monkeypatch.setattr(notes_app, "create_engine", partial(create_engine, creator=connect))
     app = await make()
-    if hook == "connect":
-        event.listen(app.engine, "connect", partial(run_on_connect, SET_PATH))
     app.administer(COPY_OUTBOX)
     await app.serve(app.place, "SELECT 1")
     assert app.stored == []

@@ -6,6 +6,7 @@ for a pooler apply. Values are parameters, which keeps them out of traces and qu
 
 from __future__ import annotations
 
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
@@ -15,17 +16,17 @@ from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
+from syncpoint.coordinator.schema.interface import SchemaTarget
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
 from ....orm.interface import get_django_alias, unwrap_proxy
 from ....postgres.participant import PostgreSQL
-from ....postgres.sql.parameters import Parameter, bind_parameters
+from ....postgres.sql.parameters import bind_parameters
+from ..location import Insert
 from ..relay_signal import UNCOMMITTED
 
 if TYPE_CHECKING:
     from ..outbox import Outbox
-
-Insert = tuple[str, Sequence[Parameter]]
 
 _RAW_CURSORS = (psycopg.RawCursor, psycopg.AsyncRawCursor)
 
@@ -69,16 +70,21 @@ class CallerConnection(ABC):
         """Return the rows of a query, each as a sequence."""
 
     @abstractmethod
-    async def execute(self, insert: Insert) -> None:
-        """Run a statement, after `require_transaction`."""
+    async def execute(self, insert: Insert) -> int:
+        """Run a statement, after `require_transaction`, and return its row count."""
+
+    async def fetch_row(self, query: str) -> Sequence[Any]:
+        """Return the only row of a query that only a process's first calls need."""
+        row: Sequence[Any] = (await self.fetch(query))[0]
+        return row
 
     def wake_relay(self) -> None:
         """Wake this process's relay after the commit, or now if the object has no hook for that."""
         self._outbox.signal.wake(UNCOMMITTED)
 
-    def get_database_name(self) -> str | None:
-        """Return the database that the object names, if it is known without a query."""
-        return None
+    def has_address(self, address: SchemaTarget) -> bool:
+        """Return True if the object is known to have connected to this address."""
+        return is_connected_to(self._given, address)
 
     def _autocommit_error(self, problem: str, fix: str) -> TransactionError:
         return TransactionError(
@@ -100,21 +106,6 @@ class DjangoCaller(CallerConnection):
         super().__init__(given, outbox)
         if given.vendor != "postgresql":
             raise self._vendor_error(given.vendor)
-        database = outbox.find_database()
-        self._outbox_alias = database and get_django_alias(database)
-        if self._outbox_alias not in (None, given.alias):
-            self._require_same_address(str(self._outbox_alias))
-
-    def _require_same_address(self, alias: str) -> None:
-        from django.db import connections
-
-        expected = connections[alias].settings_dict
-        if any(self._given.settings_dict[key] != expected[key] for key in ("HOST", "PORT", "NAME")):
-            raise ConfigurationError(
-                f"{self._outbox.name}: connection has the alias {self._given.alias!r}, but the "
-                f"outbox is in {alias!r}, so no relay would publish the record. Fix: pass "
-                f"connections[{alias!r}], or use a global transaction for both databases"
-            )
 
     async def find_participant(self, transaction: RunningTransaction) -> Any:
         for participant in transaction.engine.participants.configured:
@@ -124,6 +115,8 @@ class DjangoCaller(CallerConnection):
 
     async def require_transaction(self) -> None:
         connection = self._given
+        if len(sys.modules["django.db"].connections.settings) > 1:
+            self._require_alias_of_signal()
         if not connection.in_atomic_block and connection.get_autocommit():
             using = "" if connection.alias == "default" else f"using={connection.alias!r}"
             fix = (
@@ -132,16 +125,37 @@ class DjangoCaller(CallerConnection):
             )
             raise self._autocommit_error("is outside atomic()", fix)
 
+    def _require_alias_of_signal(self) -> None:
+        from .django_signals import find_signal_alias
+
+        alias = self._given.alias
+        if (using := find_signal_alias()) not in (None, alias):
+            raise TransactionError(
+                f"{self._outbox.name}: connection has the alias {alias!r}, but the signal is for a "
+                f"row in {using!r}, so the record would not share that row's commit or rollback. "
+                "Fix: pass connections[using], and send with a Kafka participant whose outbox is "
+                "in that database; or use a global transaction for both databases"
+            )
+
+    async def fetch_row(self, query: str) -> Sequence[Any]:
+        connection = self._given
+        connection.validate_no_broken_transaction()
+        with connection.cursor() as wrapper, connection.wrap_database_errors:
+            wrapper.cursor.execute(query)  # or `assertNumQueries` would depend on the tests' order
+            row: Sequence[Any] = wrapper.cursor.fetchone()
+            return row
+
     async def fetch(self, query: str) -> Any:
         with self._given.cursor() as cursor:
             cursor.execute(query)
             return cursor.fetchall()
 
-    async def execute(self, insert: Insert) -> None:
+    async def execute(self, insert: Insert) -> int:
         connection = self._given
         try:
             with connection.cursor() as cursor:
                 cursor.execute(*bind_binary(insert, connection.Database))
+                return int(cursor.rowcount)
         except TransactionError:  # Syncpoint has refused the statement, or aborts the transaction
             raise
         except Exception:
@@ -159,8 +173,14 @@ class DjangoCaller(CallerConnection):
         elif not is_in_test_case(connection):  # it never commits, and may count its callbacks
             connection.on_commit(self._outbox.signal.wake)
 
-    def get_database_name(self) -> str | None:
-        return None if self._outbox_alias else self._given.settings_dict["NAME"]
+    def has_address(self, address: SchemaTarget) -> bool:
+        from ....orm.django.testing import has_test_database
+
+        connection = self._given
+        alias = get_django_alias(self._outbox.database)
+        if alias is None and has_test_database(connection.settings_dict):
+            return True  # the test runner does not change the URL of such a participant
+        return alias == connection.alias or is_connected_to(connection.connection, address)
 
 
 class _LibpqCaller(CallerConnection):
@@ -180,9 +200,6 @@ class _LibpqCaller(CallerConnection):
         with self._given.cursor() as cursor:
             cursor.execute("SELECT")
 
-    def get_database_name(self) -> str | None:
-        return None if self._given.closed else self._given.info.dbname
-
 
 class Psycopg2Caller(_LibpqCaller):
     """A connection of psycopg2."""
@@ -196,11 +213,12 @@ class Psycopg2Caller(_LibpqCaller):
             cursor.execute(query)
             return cursor.fetchall()
 
-    async def execute(self, insert: Insert) -> None:
+    async def execute(self, insert: Insert) -> int:
         import psycopg2
 
         with self._given.cursor() as cursor:
             cursor.execute(*bind_binary(insert, psycopg2))
+            return int(cursor.rowcount)
 
 
 class PsycopgCaller(_LibpqCaller):
@@ -219,9 +237,10 @@ class PsycopgCaller(_LibpqCaller):
             cursor.execute(query)
             return cursor.fetchall()
 
-    async def execute(self, insert: Insert) -> None:
+    async def execute(self, insert: Insert) -> int:
         with self._given.cursor() as cursor:
             cursor.execute(*bind_binary(insert, psycopg, isinstance(cursor, _RAW_CURSORS)))
+            return int(cursor.rowcount)
 
 
 class AsyncPsycopgCaller(_LibpqCaller):
@@ -241,9 +260,10 @@ class AsyncPsycopgCaller(_LibpqCaller):
             await cursor.execute(query)
             return await cursor.fetchall()
 
-    async def execute(self, insert: Insert) -> None:
+    async def execute(self, insert: Insert) -> int:
         async with self._given.cursor() as cursor:
             await cursor.execute(*bind_binary(insert, psycopg, isinstance(cursor, _RAW_CURSORS)))
+            return int(cursor.rowcount)
 
 
 class AsyncpgCaller(CallerConnection):
@@ -259,9 +279,22 @@ class AsyncpgCaller(CallerConnection):
     async def fetch(self, query: str) -> Any:
         return await self._given.fetch(query)
 
-    async def execute(self, insert: Insert) -> None:
+    async def execute(self, insert: Insert) -> int:
         statement, values = bind_hexadecimal(insert)
-        await self._given.execute(statement, *values)
+        status = await self._given.execute(statement, *values)
+        return int(status.rpartition(" ")[2])
+
+
+def is_connected_to(connection: Any, address: SchemaTarget) -> bool:
+    """Return True if a driver's connection is known to have this host, port and database name."""
+    try:
+        if info := getattr(connection, "info", None):
+            host, port, database = info.host, info.port, info.dbname
+        else:  # asyncpg has no public attributes for them
+            (host, port), database = connection._addr, connection._params.database
+    except (AttributeError, ValueError):
+        return False
+    return (f"{host}:{port}", database) == (address.server, address.database)
 
 
 def find_branch_owner(transaction: RunningTransaction, connection: Any) -> PostgreSQL | None:

@@ -6,7 +6,6 @@ Outside a global transaction this uses no coordinator, thread or connection of S
 from __future__ import annotations
 
 import asyncio
-import logging
 import sys
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
@@ -15,7 +14,6 @@ from typing import Any
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.runtime.asyncio_compat import running_loop
 from syncpoint.coordinator.runtime.frames import find_call_site
-from syncpoint.coordinator.runtime.log_setup import emit
 from syncpoint.coordinator.transaction import context
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
@@ -35,8 +33,6 @@ from .connections import (
     PsycopgCaller,
 )
 
-logger = logging.getLogger("syncpoint.kafka")
-
 _CLASSES: tuple[tuple[str, str, type[CallerConnection]], ...] = (
     ("django.db.backends.base.base", "BaseDatabaseWrapper", DjangoCaller),
     ("psycopg", "Connection", PsycopgCaller),
@@ -54,7 +50,6 @@ class ConnectionSender:
     def __init__(self, outbox: Outbox) -> None:
         self._outbox = outbox
         self._classes: dict[type, type[CallerConnection]] = {}
-        self._has_warned_of_database = False
 
     def send(
         self, method: str, connection: object, validate: Callable[[], OutboxSend]
@@ -176,15 +171,17 @@ class ConnectionSender:
             for records in split_records(send.records)
         ]
         await caller.require_transaction()
-        if (database := outbox.find_database()) is not None:
-            if (bypassed := context.active_transaction_for(database)) is not None:
-                call_site = find_call_site(LIBRARY_PACKAGES)
-                context.refuse_unenlisted_write(bypassed, database, call_site)
-            self._compare_names(caller.get_database_name(), database._outbox_drivers.dbname)
+        database = outbox.find_database()
+        if database is not None and (bypassed := context.active_transaction_for(database)):
+            call_site = find_call_site(LIBRARY_PACKAGES)
+            context.refuse_unenlisted_write(bypassed, database, call_site)
         send.claim_batch()
         try:
             for insert in inserts:
-                await caller.execute(insert)
+                if database is None:  # only its name is known, so there is nothing to compare
+                    await caller.execute(insert)
+                else:
+                    await outbox.location.insert(caller, insert)
         except Exception as error:
             # The ORMs wrap the driver's error, and SQLAlchemy's message quotes the record.
             place = (
@@ -196,22 +193,6 @@ class ConnectionSender:
             raise
         if outbox.signal.relays:
             caller.wake_relay()
-
-    def _compare_names(self, given: str | None, expected: str) -> None:
-        """Only warn, because a pooler may offer one database under several names."""
-        if given and expected and given != expected and not self._has_warned_of_database:
-            self._has_warned_of_database = True
-            emit(
-                logger,
-                logging.WARNING,
-                "outbox-other-database",
-                "{participant} stores a record through a connection to the database {database}, "
-                "but its outbox is in {expected}. Unless both names lead to one database, its "
-                "relay does not publish that record",
-                participant=self._outbox.name,
-                database=given,
-                expected=expected,
-            )
 
 
 def _name_class(value: object) -> str:

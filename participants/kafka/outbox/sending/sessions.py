@@ -12,14 +12,22 @@ from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
 from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.coordinator.schema.interface import SchemaTarget
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
 from ....local.adapters import is_instance
 from ....orm.sqlalchemy.auto_enlist import join_connection
 from ....orm.sqlalchemy.scope import other_transaction_error
 from ....orm.sqlalchemy.sqlalchemy_compat import get_write_bind, list_model_binds
+from ..location import Insert
 from ..table import TABLE
-from .connections import CallerConnection, Insert, bind_binary, bind_hexadecimal, find_branch_owner
+from .connections import (
+    CallerConnection,
+    bind_binary,
+    bind_hexadecimal,
+    find_branch_owner,
+    is_connected_to,
+)
 from .uncommitted import track_record
 
 if TYPE_CHECKING:
@@ -83,7 +91,7 @@ class SQLAlchemyCaller(CallerConnection):
     async def fetch(self, query: str) -> Any:
         return await self._run(lambda: self._connect().exec_driver_sql(query).all())
 
-    async def execute(self, insert: Insert) -> None:
+    async def execute(self, insert: Insert) -> int:
         connection = self._connection
         driver = connection.dialect.driver
         is_asyncpg = driver == "asyncpg"
@@ -91,6 +99,7 @@ class SQLAlchemyCaller(CallerConnection):
         result = await self._run(connection.exec_driver_sql, *bound)
         if result.rowcount:
             track_record(self._outbox.name, self._target, connection)
+        return result.rowcount
 
     def wake_relay(self) -> None:
         transaction = self._target.get_transaction()
@@ -103,8 +112,8 @@ class SQLAlchemyCaller(CallerConnection):
             event.listen(session, "after_commit", _wake_relays)
         _unannounced[session].add(self._outbox.signal)
 
-    def get_database_name(self) -> str | None:
-        return self._connection.engine.url.database
+    def has_address(self, address: SchemaTarget) -> bool:
+        return is_connected_to(self._connection.connection.driver_connection, address)
 
     def _connect(self) -> Connection:
         """Return the connection. A session then sends the savepoints that it has deferred."""
