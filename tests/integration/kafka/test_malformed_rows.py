@@ -49,8 +49,8 @@ def url(request):
     return request.getfixturevalue(getattr(request, "param", "database"))
 
 
-def update_second_row(shop, change):
-    query(shop.database, f"UPDATE {TABLE} SET {change} WHERE id = 2")
+def update_row(shop, row, change):
+    query(shop.database, f"UPDATE {TABLE} SET {change} WHERE id = {row}")
 
 
 @pytest.mark.parametrize(
@@ -62,16 +62,17 @@ async def test_malformed_row_blocks_its_topic_until_corrected(shop, broker, topi
     healthy = new_topic(broker)
     await shop.send(topic, SENT)
     await shop.send(healthy, SENT)
-    update_second_row(shop, change)
+    _, second, third, *_ = rows(shop.database)
+    update_row(shop, second, change)
     relay = shop.relay()
     assert await relay.once() == 4
     assert await relay.once() == 0
-    assert rows(shop.database) == [2, 3]
-    assert reason in relay.held[2]
-    assert f"row 2 of {TABLE} cannot be published" in caplog.text
+    assert rows(shop.database) == [second, third]
+    assert reason in relay.held[second]
+    assert f"row {second} of {TABLE} cannot be published" in caplog.text
     assert reason in caplog.text
     assert "secret" not in caplog.text
-    update_second_row(shop, "header_keys = NULL, header_values = NULL, partition = NULL")
+    update_row(shop, second, "header_keys = NULL, header_values = NULL, partition = NULL")
     assert await relay.once() == 2
     assert not relay.held
     for each in (topic, healthy):
@@ -114,7 +115,8 @@ async def test_columns_outside_the_record_block_nothing(shop, topic):
 async def test_row_that_the_brokers_judge_blocks_no_other_topic(shop, broker, topic, change):
     await shop.send(new_topic(broker), SENT)
     await shop.send(topic, SENT)
-    update_second_row(shop, change)
+    _, second, third, *_ = rows(shop.database)
+    update_row(shop, second, change)
     relay = shop.relay()
     await relay.once()
     assert (rows(shop.database), list(relay.held)) in [([], []), ([2, 3], [2])]
@@ -143,5 +145,6 @@ async def test_undecodable_text_blocks_no_other_topic(
         await shop.send(topic, SENT)
         relay = shop.relay()
         assert await relay.once() == 3
-    assert list(relay.held) == [1]
-    assert [each.first_id for each in await shop.events.outbox.backlog()] == [1]
+    first = rows(url)[0]
+    assert list(relay.held) == [first]
+    assert [each.first_id for each in await shop.events.outbox.backlog()] == [first]

@@ -205,7 +205,7 @@ async def test_blocked_row_is_retried_without_other_rows(
         await shop.send(topic, [("key", 1), ("key", 2)])
         assert await worker.once() == 2
     assert len(await read_written(shop.servers, topic)) == 2  # none was aborted
-    query(shop.database, f"DELETE FROM {TABLE} WHERE id = 1")
+    query(shop.database, f"DELETE FROM {TABLE} WHERE id = {rows(shop.database)[0]}")
     assert await worker.once() == 1
     assert not worker.held
 
@@ -239,9 +239,10 @@ async def test_relay_names_row_with_missing_partition(shop: Shop, topic: str) ->
 
 async def test_relay_ignores_rows_of_other_participants(shop: Shop, topic: str) -> None:
     await shop.send(topic, [("key", 1), ("key", 2)])
-    query(shop.database, f"UPDATE {TABLE} SET participant = 'other' WHERE id = 1")
+    first, _ = rows(shop.database)
+    query(shop.database, f"UPDATE {TABLE} SET participant = 'other' WHERE id = {first}")
     assert await shop.relay(rows_max=1).once() == 1  # nor are they in the way
-    assert rows(shop.database) == [1]
+    assert rows(shop.database) == [first]
 
 
 async def test_relay_does_not_skip_late_commit(shop: Shop, topic: str) -> None:

@@ -94,11 +94,12 @@ async def test_relay_blocks_only_the_topic_of_an_unpublishable_row(shop: Shop, t
     async with shop.coordinator:
         await shop.send(topic, [("key", 1)])
         await shop.send(f"missing-{topic}", [("key", 2)])
-        query(shop.database, f"UPDATE {TABLE} SET topic = 'not valid' WHERE id = 2")
+        _, second = rows(shop.database)
+        query(shop.database, f"UPDATE {TABLE} SET topic = 'not valid' WHERE id = {second}")
         await shop.send(topic, [("key", 3)])
         relay = shop.relay()
         assert await relay.once() == 2
-    assert list(relay.held) == rows(shop.database) == [2]
+    assert list(relay.held) == rows(shop.database) == [second]
     await check_exactly_once(shop.servers, topic, [("key", 1), ("key", 3)])
 
 

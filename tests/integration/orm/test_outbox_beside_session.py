@@ -39,9 +39,9 @@ SETTINGS = text("SELECT current_user, current_setting('search_path')")
 class Shop(App):
     """Has a shared outbox, and a tenant with its own role and its own table of notes."""
 
-    def __init__(self, server, driver, second_database, brokers, pool_size):
+    def __init__(self, server, driver, second_database, brokers, pool_size, **options):
         super().__init__(server, driver, second_database, auto_enlist="strict", pool_size=pool_size)
-        self.events = Kafka("events", brokers, mode="outbox", outbox=self.notes)
+        self.events = Kafka("events", brokers, mode="outbox", outbox=self.notes, **options)
         participants = [self.notes, self.other, self.events]
         self.coordinator = Coordinator("memory:", cluster="shop", participants=participants)
         self.server = server
@@ -104,9 +104,9 @@ class Shop(App):
 async def make(database, driver, second_database):
     shops = []
 
-    async def make(pool_size=1):
+    async def make(pool_size=1, **options):
         address = f"127.0.0.1:{brokers.getsockname()[1]}"
-        shops.append(shop := Shop(database, driver, second_database, address, pool_size))
+        shops.append(shop := Shop(database, driver, second_database, address, pool_size, **options))
         await shop.coordinator.open()
         return shop
 
@@ -375,7 +375,7 @@ async def test_helper_chooses_the_isolation_level_after_a_plain_set(app):
 )
 @pytest.mark.parametrize("sends_first", [False, True])
 async def test_read_only_session_lets_other_work_write(make, statement, sends_first):
-    app = await make(pool_size=2)
+    app = await make(pool_size=2, ordered=False)
 
     def endpoint(session):
         session.add(note := Note(id=1))
@@ -393,6 +393,20 @@ async def test_read_only_session_lets_other_work_write(make, statement, sends_fi
 
     await app.outside(request)
     assert app.stored == [2] and app.count_rows("syncpoint_outbox") == [1]
+
+
+@sampled
+async def test_read_only_session_after_an_ordered_record_names_the_fix(make):
+    app = await make(pool_size=2)
+
+    def request():
+        with Session(app.engine.execution_options(postgresql_readonly=True)) as session:
+            count(session)
+            app.call(lambda: (app.send(), count(session)))
+
+    with pytest.raises(TransactionAborted, match=r"became read-only.*Fix: .*ordered=False"):
+        await app.outside(request)
+    assert app.count_rows("syncpoint_outbox") == [0]
 
 
 @sampled
