@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from tests.faults.torture.failover.checker import CHECKS, check
 from tests.faults.torture.failover.model import DATABASES, Effect, Evidence, Response
+from tests.faults.torture.failover.relays import check_records
 
 
 def in_both(operation, kind, step="", **fields):
@@ -114,3 +115,17 @@ def test_prepared_branch_excuses_only_its_own_transaction():
     half = without("undecided", databases=["ledger"])
     assert check(replace(half, prepared=("sp:17:1",))).keys() == {"completion"}
     assert check(replace(half, prepared=("sp:18:1",))).keys() == {"completion", "atomicity"}
+
+
+@pytest.mark.parametrize(
+    ("records", "expected"),
+    [
+        ([1, 2], []),
+        ([1, 2, 1], ["orders [1] were published more than once"]),
+        ([2], ["orders [1] were not published"]),
+        ([1, 2, 3], ["orders [3] were published, but the database lacks them"]),
+        ([2, 1], ["the records are out of order"]),
+    ],
+)
+def test_relay_checker_compares_records_with_orders(records, expected):
+    assert list(check_records([1, 2], records)) == expected

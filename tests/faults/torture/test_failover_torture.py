@@ -7,6 +7,7 @@ from typing import get_args
 import pytest
 
 from tests.faults.torture.failover.model import Kind
+from tests.faults.torture.failover.relays import RELAY_SETUPS, run_relays
 from tests.faults.torture.failover.run import Options, run
 
 
@@ -19,3 +20,11 @@ def test_failover_torture_finds_no_violation(setup, beside, tmp_path):
     assert result.violations == {}, f"logs and evidence are in {tmp_path}"
     assert result.faults.keys() == set(faults)
     assert all(result.responses[kind, "committed"] for kind in get_args(Kind))
+
+
+@pytest.mark.long
+@pytest.mark.kafka4
+@pytest.mark.parametrize("setup", RELAY_SETUPS)
+def test_relays_publish_each_order_once_through_a_failover(setup, tmp_path):
+    options = Options(setup=setup, seed=1, seconds=0, faults=["promote-cut-off"])
+    assert run_relays(options, tmp_path, print).violations == {}, f"logs are in {tmp_path}"

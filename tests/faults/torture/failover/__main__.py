@@ -10,6 +10,9 @@ two through pgbouncer in transaction mode. The log is on its own server with a s
 (`separate`) or in `accounts` (`participant`), both with `failover=lossless`, or on three servers
 (`paxos`). Runs share no ports or files. Faults come one at a time, until each has occurred; see
 `faults`.
+
+The set-ups `direct-rounds`, `keyed-rounds` and `two-phase-rounds` instead run two relays of an
+outbox through failovers; see `relays`.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ import tempfile
 from functools import partial
 from pathlib import Path
 
+from tests.faults.torture.failover.relays import RELAY_FAULTS, RELAY_SETUPS, run_relays
 from tests.faults.torture.failover.run import Options, Result, available_faults, run
 from tests.faults.torture.failover.servers import SETUPS
 from tests.released.versions import RELEASE_0_9_0
@@ -33,7 +37,12 @@ def parse_arguments() -> tuple[Options, Path | None]:
     parser = argparse.ArgumentParser(
         prog="python -m tests.faults.torture.failover", description=__doc__
     )
-    parser.add_argument("--setup", choices=SETUPS, required=True, help="where the log is")
+    parser.add_argument(
+        "--setup",
+        choices=SETUPS + RELAY_SETUPS,
+        required=True,
+        help="where the log is, or the kind of relay",
+    )
     parser.add_argument("--minutes", type=float, default=3.0)
     parser.add_argument("--seed", type=int, default=random.randrange(1_000_000))
     parser.add_argument("--faults", nargs="+", metavar="FAULT", help="default: all that apply")
@@ -51,7 +60,10 @@ def parse_arguments() -> tuple[Options, Path | None]:
     )
     parser.add_argument("--folder", type=Path, help="keep logs and evidence in this new folder")
     arguments = parser.parse_args()
-    available = available_faults(arguments.setup)
+    has_relays = arguments.setup in RELAY_SETUPS
+    if has_relays and (arguments.release or arguments.beside):
+        parser.error("the relays run only on the checkout: omit --release and --beside")
+    available = RELAY_FAULTS if has_relays else available_faults(arguments.setup)
     if unknown := set(arguments.faults or ()) - set(available):
         parser.error(f"this set-up has no fault {min(unknown)}: choose from {', '.join(available)}")
     options = Options(
@@ -82,7 +94,8 @@ def main() -> int:
     directory = (kept_directory or Path(tempfile.mkdtemp(prefix="syncpoint-torture-"))).absolute()
     directory.mkdir(parents=True, exist_ok=True)
     print(f"seed {options.seed}, in {directory}", flush=True)
-    result = run(options, directory, partial(print, flush=True))
+    run_setup = run_relays if options.setup in RELAY_SETUPS else run
+    result = run_setup(options, directory, partial(print, flush=True))
     print_result(result)
     if result.violations:
         print(f"logs and evidence are in {directory}; repeat the faults with --seed {options.seed}")

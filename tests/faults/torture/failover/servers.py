@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import subprocess
+from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
@@ -43,8 +44,8 @@ class Member(EmbeddedServer):
 class Pair:
     """A primary and its synchronous standby, which swap two ports at each failover."""
 
-    def __init__(self) -> None:
-        self.primary = EmbeddedServer(SETTINGS)
+    def __init__(self, settings: Mapping[str, str] | None = None) -> None:
+        self.primary = EmbeddedServer({**SETTINGS, **(settings or {})})
         self.standby: Standby | None = None
 
     def start(self) -> None:
@@ -75,13 +76,14 @@ class Pair:
         query(self.standby.url(), "SELECT pg_promote(false)")
         wait_for_row(self.standby, "SELECT 1 WHERE NOT pg_is_in_recovery()")
 
-    def fail_over(self, pooler: Pooler, shutdown_mode: str = "immediate") -> None:
+    def fail_over(self, pooler: Pooler | None = None, shutdown_mode: str = "immediate") -> None:
         """Replace the primary by its standby. Commits wait until a new standby is attached."""
         former = self.primary
         former.stop(shutdown_mode)
         self.promote_standby()
         self.primary = self.standby
-        pooler.redirect(former.port, self.primary.port)
+        if pooler is not None:
+            pooler.redirect(former.port, self.primary.port)
         former.close()
         self.add_standby(former.port)
 
