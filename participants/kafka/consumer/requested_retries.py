@@ -148,6 +148,8 @@ class RequestedRetries:
         if is_current():
             for letter_id in unseen:
                 del self._postponed[letter_id]
+            if not self._postponed:
+                self._letters.supersession.clear()
             await self._requests.purge()
 
     async def _take_turn(

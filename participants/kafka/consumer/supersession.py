@@ -95,6 +95,10 @@ class SupersessionSearch:
         found = await self.preview([letter.id for letter in letters], seconds)
         return [msgspec.structs.replace(each, supersession=found[each.id]) for each in letters]
 
+    def clear(self) -> None:
+        """Start the next search at the dead letters that exist then, which may be far ahead."""
+        self._scans.clear()
+
     async def _search(
         self, ids: Sequence[int], found: dict[int, Supersession], cluster: KafkaCluster | None
     ) -> None:

@@ -140,7 +140,7 @@ def test_buttons_retry_a_dead_letter_and_discard_equal_ones(browser, running, or
         page.evaluate("document.body.dispatchEvent(new Event('changed'))")
         expect(page.locator("#message")).to_contain_text("again")
         expect(page.get_by_label("Reason")).to_have_value("half a rea")
-        expect(page.locator("#supersession")).to_contain_text("Kafka no longer has this record")
+        expect(page.locator("#supersession")).to_contain_text("with this key")
         page.get_by_label("Retry even if it is superseded").check()
         page.get_by_role("button", name="Retry").click()
         expect(page.get_by_text("Nothing has been changed yet.")).to_be_visible()
