@@ -50,6 +50,7 @@ BREAKS = (
     " key-of-other-service is gone",
     " late-commit is gone",
     " not-enlisted is gone",
+    " old-etcd is gone",
     " record-rolled-back is gone",
     " remote-call-changed is gone",
     " remote-key-repeated is gone",
