@@ -147,7 +147,7 @@ crash: setup  ## KAFKA=1 MYSQL=mariadb STORE=paxos DRIVER=asyncpg: inject every 
 	@$(BIN)/python -m tests.faults.crash --all $(if $(KAFKA),--kafka) $(if $(STORE),--store $(STORE)) \
 	    $(if $(DRIVER),--driver $(DRIVER)) $(if $(MYSQL),--mysql $(MYSQL))
 
-torture: setup  ## MINUTES=3 SEED=7 KAFKA=1|outbox DIRECT=1 PLANTED=no-fence STORE=etcd MYSQL=mariadb RELEASE=0.9.0: kills, pauses, cuts, aborts aimed at commits; SETUP=separate|participant|paxos: failovers
+torture: setup  ## MINUTES=3 SEED=7 KAFKA=1|outbox DIRECT=1 PLANTED=no-fence STORE=etcd MYSQL=mariadb RELEASE=0.9.0: kills, pauses, cuts, aborts aimed at commits; SETUP=separate|participant|paxos|direct-rounds|keyed-rounds|two-phase-rounds: failovers
 	@$(BIN)/python -m tests.faults.torture$(if $(SETUP),.failover --setup $(SETUP)) \
 	    --minutes $(or $(MINUTES),3) $(if $(SEED),--seed $(SEED)) \
 	    $(if $(KAFKA),--kafka) $(if $(filter outbox,$(KAFKA)),--outbox) \
