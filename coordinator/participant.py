@@ -501,7 +501,7 @@ class BlockedSession(msgspec.Struct, frozen=True):
         branch: The blocking branch.
         session: The resource's id of the session. For PostgreSQL, the process id.
         seconds: How long the session has waited, or None if unknown.
-        query: The session's statement, shortened. Empty if it is not visible.
+        query: The session's statement, shortened and without literals. Empty if it is not visible.
         behind: The session ahead of it in the queue, or None if it waits for the branch directly.
         note: The reason why `query` is empty.
     """

@@ -70,6 +70,7 @@ from syncpoint.coordinator.runtime.log_setup import log_event
 from syncpoint.coordinator.runtime.loop_thread import run_in_thread
 from syncpoint.coordinator.runtime.scheduling import run_background_job
 from syncpoint.coordinator.schema.interface import DatabaseSchema, SchemaProvider, SchemaTarget
+from syncpoint.coordinator.sql_masking import mask_literals
 from syncpoint.coordinator.transaction.adapter_view import (
     Transaction,
     create_handle,
@@ -147,5 +148,6 @@ __all__ = [
 _Connector = Connector
 _current_reader = current_reader
 _get_call_tables = get_call_tables
+_mask_literals = mask_literals
 _reject_left_out = reject_left_out
 _run_background_job = run_background_job

@@ -11,7 +11,11 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 import msgspec
 
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.description import decode_description, label_transaction, shorten_message
+from syncpoint.coordinator.description import (
+    decode_description,
+    label_transaction,
+    shorten_statement,
+)
 from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.engine.visibility import find_uncommitted
 from syncpoint.coordinator.errors import ConfigurationError, one_line
@@ -164,7 +168,7 @@ async def _find_blockers(
             for wait in (wait for wait in waits if wait.session == session):
                 holders = [_name_session(other, owners.get(other)) for other in wait.sessions]
                 holders += [("a prepared branch", id) for id in wait.prepared]
-                statement = shorten_message(wait.statement)
+                statement = shorten_statement(wait.statement)
                 report.blockers += [WaitDetail(text, name, statement, id) for text, id in holders]
 
 

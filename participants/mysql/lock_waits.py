@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from pymysql.constants import ER
 
-from syncpoint.adapter import LockWait, TransactionId
+from syncpoint.adapter import LockWait, TransactionId, _mask_literals
 
 from .drivers import Rows, ServerSession
 from .errors import ServerError
@@ -114,8 +114,9 @@ class LockWaitReader:
                 elif owner not in ("", _DETACHED, session):
                     sessions.append(name(owner))
             if sessions or prepared:
+                text = _mask_literals(statement, is_mysql=True)
                 waits[name(session)] = LockWait(
-                    name(session), (*sessions,), (*prepared,), statement, f"{trx} {lock} {since}"
+                    name(session), (*sessions,), (*prepared,), text, f"{trx} {lock} {since}"
                 )
         return waits
 

@@ -22,7 +22,7 @@ from typing import Protocol, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from ...description import AbortCause, CycleMember, label_transaction, shorten_message
+from ...description import AbortCause, CycleMember, label_transaction, shorten_statement
 from ...errors import PayloadCodecError, TransactionAborted
 from ...events import AbortRequested
 from ...members.base import Membership
@@ -449,7 +449,7 @@ class Abortable(Protocol):
 
 
 def _shorten_statement(wait: Wait) -> str:
-    return shorten_message(wait.statement, MAX_STATEMENT_CHARACTERS)
+    return shorten_statement(wait.statement, MAX_STATEMENT_CHARACTERS)
 
 
 def _describe_cycle(deadlock: Deadlock) -> tuple[CycleMember, ...]:

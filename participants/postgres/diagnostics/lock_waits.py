@@ -29,6 +29,7 @@ from psycopg.sql import Literal
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
 from syncpoint.coordinator.model import Branch, BranchId, BranchSession, TransactionId, Xid
 from syncpoint.coordinator.participant import BlockedSession, LockWait
+from syncpoint.coordinator.sql_masking import mask_literals
 from syncpoint.coordinator.stores.postgresql.quoting import quote_text_array
 from syncpoint.coordinator.stores.postgresql.sql import LITERALS, PreparingBinder
 
@@ -292,7 +293,7 @@ def _modes_conflict(held: str, requested: str) -> bool:
 
 
 def _shorten(query: str) -> str:
-    line = one_line(query)
+    line = one_line(mask_literals(query))
     return line if len(line) <= MAX_QUERY_LENGTH else line[: MAX_QUERY_LENGTH - 1] + "…"
 
 

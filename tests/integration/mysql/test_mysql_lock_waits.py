@@ -78,8 +78,12 @@ async def test_waits_are_followed_through_foreign_sessions(mysql_database):
             async with foreign_session(*arguments, blocked=DEBIT) as last:
                 waits = await until(lambda: client.stock.read_lock_waits([last, other]))
                 assert [(wait.session, wait.sessions, wait.statement) for wait in waits] == [
-                    (last, (middle,), DEBIT),
-                    (middle, (holder,), insert),
+                    (
+                        last,
+                        (middle,),
+                        "UPDATE account SET balance = balance - *** WHERE id = '***'",
+                    ),
+                    (middle, (holder,), "INSERT INTO account VALUES ('***', ***)"),
                 ]
                 assert await until(lambda: client.stock.read_lock_waits([last])) == waits
 

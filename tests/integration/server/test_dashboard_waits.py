@@ -15,13 +15,14 @@ from syncpoint.coordinator.engine import work_report
 from syncpoint.postgres import PostgreSQL
 from tests.support.coordinator.deadlock_detection import detects_deadlocks
 from tests.support.operations.server_app import ServerHarness
-from tests.support.participants.postgres.lock_waits import ADVISORY
+from tests.support.participants.postgres.lock_waits import ADVISORY, SHOWN_ADVISORY
 from tests.support.waiting import until
 
 pytestmark = detects_deadlocks
 
 MARKUP = "<b>[red]private</b>"
 STATEMENT = f"{ADVISORY} /* {MARKUP} */"
+SHOWN = f"{SHOWN_ADVISORY} /* {MARKUP} */"
 SETTINGS = Settings(heartbeat_interval=0.3)
 
 
@@ -57,7 +58,7 @@ class Operator:
                 transactions.show_transaction, self.coordinator(), transaction, as_json=as_json
             )
             output = capsys.readouterr().out
-            assert other in output and STATEMENT in output
+            assert other in output and SHOWN in output
 
 
 @pytest.fixture
@@ -96,7 +97,7 @@ async def test_waiting_transaction_names_its_blocker(operator, database, monkeyp
         {
             "name": "holder",
             "participant": "accounts",
-            "statement": STATEMENT,
+            "statement": SHOWN,
             "transaction": ids["holder"],
         }
     ]

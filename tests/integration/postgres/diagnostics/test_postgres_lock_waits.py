@@ -15,6 +15,7 @@ import pytest
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.model import Branch, BranchId, LogId, MemberId, TransactionId, Xid
 from syncpoint.coordinator.participant import BlockedSession, BlockedSessionReporter
+from syncpoint.coordinator.sql_masking import mask_literals
 from syncpoint.participants.postgres.diagnostics.lock_waits import LockWaitRow, _blocked_by
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
@@ -27,6 +28,8 @@ from tests.support.participants.postgres.lock_waits import (
     ALTER,
     BOB,
     READ,
+    SHOWN_ADVISORY,
+    SHOWN_ALICE,
     Sessions,
     blockers_by_session,
     unprivileged_role,
@@ -80,7 +83,7 @@ def test_waiting_lists_row_table_advisory_and_queued_waiters(
         blocked = list_blocked(database, one)
         assert blockers_by_session(blocked) == {row: None, second: row, advisory: None}
         assert [entry.session for entry in blocked] == [row, second, advisory], "longest first"
-        assert {entry.query for entry in blocked} == {ALICE, ADVISORY}
+        assert {entry.query for entry in blocked} == {SHOWN_ALICE, SHOWN_ADVISORY}
         assert all(entry.seconds is not None and 0 <= entry.seconds < 60 for entry in blocked)
         assert {entry.branch for entry in blocked} == {one.id}
         assert list_blocked(database, other) == [] == list_blocked(database)
@@ -211,8 +214,8 @@ def test_show_lists_blocked_sessions(
             )
             for entry in report["waiters"]
         ] == [
-            ("ledger", xid.branch, first, None, update),
-            ("ledger", xid.branch, second, first, update),
+            ("ledger", xid.branch, first, None, mask_literals(update)),
+            ("ledger", xid.branch, second, first, mask_literals(update)),
         ]
         assert report["waiters_unknown"] == {} and report["waiters"][0]["seconds"] >= 0
         assert main(arguments) == 0

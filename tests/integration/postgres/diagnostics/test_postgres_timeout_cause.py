@@ -266,5 +266,6 @@ async def test_timeout_without_diagnosis_names_statement() -> None:
 
     message = await describe_wait("accounts", "SELECT\n  1", 4711, silent, 0.01, {})
     assert (
-        message == "accounts was still running `SELECT 1`, and the cause could not be read in time"
+        message
+        == "accounts was still running `SELECT ***`, and the cause could not be read in time"
     )

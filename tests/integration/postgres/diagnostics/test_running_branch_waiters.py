@@ -23,6 +23,7 @@ from tests.support.participants.postgres.lock_waits import (
     ALTER,
     BOB,
     READ,
+    SHOWN_ALICE,
     Sessions,
     blockers_by_session,
     unprivileged_role,
@@ -124,7 +125,7 @@ async def test_running_branch_names_row_table_advisory_and_queued_waiters(
     await application.close()
     expected = {row: None, second: row, advisory: None, table: None, reader: table}
     assert blockers_by_session(report.waiters) == expected
-    assert report.waiters[0].query == ALICE and report.unknown == {}
+    assert report.waiters[0].query == SHOWN_ALICE and report.unknown == {}
 
 
 async def test_database_enlisted_after_listing_is_checked_or_unknown(

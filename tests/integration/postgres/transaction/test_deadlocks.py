@@ -34,6 +34,8 @@ PSYCOPG_KINDS = tuple(
 MARK = "SELECT pg_advisory_xact_lock(99)"
 MARKS = "SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND objid = 99"
 WAITERS = "SELECT 1 FROM pg_locks WHERE NOT granted"
+SHOWN_TAKE = "UPDATE account SET balance = balance - *** WHERE id = '***'"
+SHOWN_GIVE = "UPDATE account SET balance = balance + *** WHERE id = '***'"
 SELL = "INSERT INTO sale VALUES (1)"
 DEFERRED = """
 CREATE TABLE sale (id int);
@@ -155,8 +157,8 @@ async def test_victim_stops_and_releases_its_locks(kind, waits_in, database, sec
         async with opposite_transfer(bank):
             message = await expect_victim(run())
             await until(lambda: not query(database, f"{MARKS} UNION {WAITERS}"))
-        assert all(part in message for part in ("older", "accounts", "ledger", GIVE))
-        assert waits_in == "trigger" or TAKE in message
+        assert all(part in message for part in ("older", "accounts", "ledger", SHOWN_GIVE))
+        assert waits_in == "trigger" or SHOWN_TAKE in message
         await run()
         assert count_victims(bank.coordinator) == 1
     assert bank.balances() == (98, 102) and bank.nothing_is_prepared()
@@ -180,7 +182,7 @@ async def test_cycle_passes_through_a_foreign_session(bank, database):
             sessions.wait(f"{ADVISORY}; {TAKE}")
             message = await expect_victim(transfer(bank, "task own", ADVISORY))
         await until(lambda: not has_lock_wait(database))
-    assert TAKE in message and bank.balances() == (99, 101)
+    assert SHOWN_TAKE in message and bank.balances() == (99, 101)
 
 
 async def test_cycle_passes_through_a_prepared_branch(bank, database, second_database):

@@ -19,6 +19,8 @@ BOB = "UPDATE account SET balance = balance + 1 WHERE id = 'bob'"
 ALTER = "ALTER TABLE account ADD COLUMN note text"
 READ = "SELECT count(*) FROM account"
 ADVISORY = "SELECT pg_advisory_xact_lock(17)"
+SHOWN_ALICE = "UPDATE account SET balance = balance + *** WHERE id = '***'"
+SHOWN_ADVISORY = "SELECT pg_advisory_xact_lock(***)"
 
 
 class Sessions:
