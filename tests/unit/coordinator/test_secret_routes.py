@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import time
 from uuid import uuid4
@@ -17,6 +18,7 @@ from syncpoint import (
     IdempotencyKeyConflict,
     SagaCompensated,
     Sagas,
+    StepFailed,
     TransactionAborted,
     TransactionError,
 )
@@ -28,6 +30,7 @@ from syncpoint.coordinator.errors import one_line
 from syncpoint.coordinator.passwords import SecretMasker, mask_passwords, redacted_repr
 from syncpoint.coordinator.runtime.log_setup import log_event
 from syncpoint.coordinator.transaction.labels import check_labels
+from syncpoint.saga.replay import runner
 from syncpoint.testing import QUICK, Memory, vote_no
 from tests.support.operations.server_app import ServerHarness
 
@@ -220,3 +223,38 @@ def test_masking_takes_linear_time(unit):
 
     # timing: compares this thread's CPU time, and quadratic time would give a factor of 64
     assert any(measure(32_000) < 32 * measure(4_000) for _ in range(5))
+
+
+@pytest.mark.parametrize("is_stored_whole", [False, True], ids=["ours", "earlier release"])
+async def test_url_of_a_failed_step_is_masked(tmp_path, capsys, monkeypatch, is_stored_whole):
+    if is_stored_whole:
+        monkeypatch.setattr(runner, "format_stored_message", str)
+    log = f"sqlite:///{tmp_path}/log.db"
+    config = tmp_path / "s.toml"
+    config.write_text(f'cluster = "c"\nlog = "{log}"\n')
+    coordinator = Coordinator(log, cluster="c")
+    sagas = Sagas(coordinator, service="delivery")
+    seen = []
+
+    @sagas.step(harmless=True, exhausted="compensate")
+    async def look_up() -> None:
+        raise ValueError(f"403 for https://maps.example/{CANARY}/orders/7?appid={CANARY}")
+
+    @sagas.saga
+    async def plan_route() -> None:
+        try:
+            await look_up()
+        except StepFailed as failure:
+            seen.append(failure.message)
+            raise
+
+    async with coordinator:
+        with pytest.raises(SagaCompensated) as raised:
+            await plan_route.with_id("route")()
+    assert raised.value.__cause__.message == seen[0], "the first run sees the recorded text"
+    stored = b"".join(path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
+    assert (CANARY.encode() in stored) == is_stored_whole
+    for command in (["list", "--state", "COMPENSATED"], ["show", "route"]):
+        await asyncio.to_thread(main, ["sagas", *command, "--json", "--config", str(config)])
+        printed = capsys.readouterr().out
+        assert "/orders/7?appid=***" in printed and CANARY not in printed

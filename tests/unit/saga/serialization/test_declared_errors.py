@@ -446,7 +446,8 @@ def test_text_in_an_earlier_journal_replays_as_before() -> None:
     "address",
     [
         f"https://ada:{SECRET}@shop.example/",
-        *(f"https://shop.example/?{name}={SECRET}" for name in ("api_key", "key", "X-Signature")),
+        *(f"https://shop.example/?{name}={SECRET}" for name in ("api_key", "key", "appid")),
+        f"https://shop.example/hooks/{SECRET}x9Lm2Pw4RtQ8",
     ],
 )
 def test_secret_in_a_url_is_not_recorded(address: str) -> None:
@@ -456,6 +457,14 @@ def test_secret_in_a_url_is_not_recorded(address: str) -> None:
     assert_intact(raised.value, lambda e: ("404 Not Found" in str(e), e.request.url.host))
     with pytest.raises(TransactionError, match=r"request\.url was used"):
         read_in_saga(raised.value, lambda e: str(e.request.url))
+
+
+def test_url_in_the_body_of_a_response_stays_readable() -> None:
+    body = {"retry_at": "https://shop.example/orders?page=2"}
+    request = httpx.Request("GET", f"https://shop.example/orders/7?appid={SECRET}")
+    with pytest.raises(httpx.HTTPStatusError) as raised:
+        httpx.Response(409, json=body, request=request).raise_for_status()
+    assert_intact(raised.value, lambda e: (e.response.json(), e.request.url.path))
 
 
 def test_response_of_botocore_is_masked() -> None:
