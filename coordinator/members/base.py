@@ -123,19 +123,21 @@ class DrainOrder(msgspec.Struct, frozen=True):
 
 
 class SagaWorker(msgspec.Struct, frozen=True):
-    """The sagas that a member takes from the queue. Only monitoring uses this.
+    """The sagas that a member takes from the queue. Only monitoring and commands use this.
 
     Attributes:
         services: The current and former names of its service. Empty if that has no name.
         functions: The hashed names of its saga functions, or None if it does not list them.
         rejected: The hashed ids of the oldest runs that it cannot continue.
         missing_steps: The hashed names of the steps that it lacks and that a saga has needed.
+        has_codec: True if it has a payload codec. None for releases up to 0.9.0.
     """
 
     services: tuple[str, ...] = ()
     functions: frozenset[int] | None = None
     rejected: frozenset[int] = frozenset()
     missing_steps: frozenset[int] = frozenset()
+    has_codec: bool | None = None
 
 
 class Heartbeat(msgspec.Struct, frozen=True):

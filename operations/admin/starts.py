@@ -26,6 +26,7 @@ from syncpoint.saga.journal import schedules, starts
 from syncpoint.saga.journal.envelopes import without_payload_codec
 from syncpoint.saga.journal.listing import parse_duration_ms, parse_time
 
+from .codec_check import require_codec_to_start
 from .sagas import SagaReader, SagaView, build_saga_view
 
 
@@ -72,7 +73,7 @@ def parse_head_start(text: str) -> int:
 
 
 async def start_saga(
-    journal: Journal,
+    reader: SagaReader,
     function: str,
     arguments: Mapping[str, object],
     *,
@@ -86,6 +87,7 @@ async def start_saga(
 
     Raises:
         ConfigurationError: The request is invalid.
+        PayloadCodecError: This process lacks the payload codec of the saga's service.
         SagaIdTaken: The id belongs to a different saga.
     """
     now = now_ms()
@@ -98,11 +100,12 @@ async def start_saga(
     except TransactionError as error:
         raise ConfigurationError(str(error)) from error
     saga = None if saga is None else starts.validate_saga_id(saga)
+    await require_codec_to_start(reader, function, service)
     if dry_run:
         return Started(f"a saga of function {function} would be enqueued{when}", saga or "")
     try:
         start, is_new = await starts.enqueue_by_name(
-            journal,
+            reader.journal,
             function,
             arguments,
             saga_id=saga,

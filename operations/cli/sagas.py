@@ -31,7 +31,6 @@ from syncpoint._console import (
 )
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError, PayloadCodecError, TransactionError
-from syncpoint.coordinator.log.journal import Journal
 from syncpoint.coordinator.runtime.commands import format_command
 from syncpoint.saga.core import interventions
 from syncpoint.saga.core.interventions import InterventionResult, RemainingChild
@@ -52,11 +51,13 @@ from ..admin.bulk import (
     parse_version,
     reject_blank_filters,
 )
+from ..admin.codec_check import require_codec_to_append
 from ..admin.interventions import Intervention, apply_intervention, list_consequences
 from ..admin.resolve import parse_reason
 from ..admin.roles import BULK_SAGA_RULES, SAGA_RULES
 from ..admin.saga_labels import apply_labels, label_intervention
 from ..admin.saga_values import parse_arguments, parse_step_result
+from ..admin.sagas import SagaReader
 from ..admin.starts import SagaIdTaken, Started, start_saga
 from ..lra.journal import select_journal
 from .auditing import audited, set_outcome
@@ -414,6 +415,8 @@ async def intervene(
     """Record or preview an action. Return its result, or None for no such saga, and its labels."""
     async with open_journals(coordinator) as sagas:
         try:
+            if request.verb == "succeed":
+                await require_codec_to_append(sagas, saga)
             result = await apply_intervention(sagas.journal, saga, request, dry_run=dry_run)
         except PayloadCodecError:
             raise
@@ -599,8 +602,8 @@ def start(
     values = parse_arguments(arguments)
     return run_start(
         options.load_with_existing_log(),
-        lambda journal: start_saga(
-            journal,
+        lambda reader: start_saga(
+            reader,
             function,
             values,
             saga=saga,
@@ -616,7 +619,7 @@ def start(
 
 def run_start(
     coordinator: Coordinator,
-    action: Callable[[Journal], Awaitable[Started]],
+    action: Callable[[SagaReader], Awaitable[Started]],
     *,
     dry_run: bool,
     as_json: bool,
@@ -625,7 +628,7 @@ def run_start(
 
     async def run() -> Started:
         async with open_journals(coordinator) as sagas:
-            return await action(sagas.journal)
+            return await action(sagas)
 
     try:
         done = asyncio.run(run())
@@ -677,6 +680,7 @@ async def _send_event(
 ) -> InterventionResult | None:
     """Send an event to a saga; return None if there is no such saga."""
     async with open_journals(coordinator) as sagas:
+        await require_codec_to_append(sagas, saga)
         journal = await select_journal(sagas.journal, saga)
         return await store.intervene(journal, saga, lambda state: interventions.send(state, sent))
 

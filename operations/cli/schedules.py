@@ -83,7 +83,7 @@ def _add_action(verb: str, summary: str) -> None:
     ) -> int:
         return run_start(
             options.load_with_existing_log(),
-            lambda journal: act_on_schedule(journal, name, verb, dry_run=dry_run),
+            lambda reader: act_on_schedule(reader.journal, name, verb, dry_run=dry_run),
             dry_run=dry_run,
             as_json=options.json,
         )

@@ -33,6 +33,8 @@ def describe_worker(
     functions: Collection[str],
     rejected_runs: Iterable[str] = (),
     missing_steps: Iterable[str] = (),
+    *,
+    has_codec: bool = False,
 ) -> SagaWorker:
     """Return the description that a saga engine publishes in heartbeats."""
     return SagaWorker(
@@ -40,7 +42,21 @@ def describe_worker(
         frozenset(map(_hash, functions)) if len(functions) <= MAX_FUNCTIONS else None,
         frozenset(map(_hash, nsmallest(MAX_REJECTED, rejected_runs))),
         frozenset(map(_hash, nsmallest(MAX_MISSING_STEPS, missing_steps))),
+        has_codec,
     )
+
+
+def list_codec_uses(alive: Mapping[MemberId, Heartbeat], service: str, function: str) -> list[bool]:
+    """Return whether each live worker of a saga function has a payload codec, if it tells."""
+    workers = [
+        worker
+        for heartbeat in alive.values()
+        for worker in heartbeat.saga_workers or ()
+        if _takes(worker, service, function)
+    ]
+    # A worker that does not list its functions may belong to an unrelated service.
+    listing = [worker for worker in workers if worker.functions is not None]
+    return [worker.has_codec for worker in listing or workers if worker.has_codec is not None]
 
 
 def find_missing_steps(

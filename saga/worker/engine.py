@@ -487,7 +487,10 @@ class SagaEngine:
         ]
         missing = self.takeovers.missing_steps - self.registry.steps.keys()
         functions = list(self.registry.functions)
-        return describe_worker(self._services.names, functions, rejected, missing)
+        has_codec = self.transactions.payloads.codec is not None
+        return describe_worker(
+            self._services.names, functions, rejected, missing, has_codec=has_codec
+        )
 
     async def _purge(self) -> None:
         await self._space_monitor.check_if_due(self.transactions.log)

@@ -419,8 +419,8 @@ def _saga_endpoint(verb: str, summary: str, request_type: type[ActionRequest]) -
     async def act(
         context: APIContext, target: str, request: ActionRequest, by: str
     ) -> schemas.ActionResult:
-        journal = (await get_saga_reader(context.coordinator)).journal
-        done = await intervene(journal, target, verb, request, by)
+        reader = await get_saga_reader(context.coordinator)
+        done = await intervene(reader, target, verb, request, by)
         context.poller.wake()
         return done
 
@@ -438,7 +438,7 @@ async def _send(
 async def _start(
     context: APIContext, target: str, request: starts.StartSagaRequest, by: str
 ) -> starts.StartResult:
-    return await starts.start_saga((await get_saga_reader(context.coordinator)).journal, request)
+    return await starts.start_saga(await get_saga_reader(context.coordinator), request)
 
 
 def _schedule_endpoint(verb: str) -> ActionEndpoint:

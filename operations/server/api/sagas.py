@@ -34,6 +34,7 @@ from syncpoint.saga.journal.listing import PARKED, SagaSelection, count_matching
 from syncpoint.saga.journal.text_search import SearchCoverage
 
 from ...admin.bulk import BulkTarget, SearchGap, format_filter, iter_run_targets, iter_saga_targets
+from ...admin.codec_check import require_codec_to_append
 from ...admin.interventions import (
     Intervention,
     SagaChoice,
@@ -300,7 +301,7 @@ class SkipRequest(ActionRequest, frozen=True, kw_only=True):
 
 
 async def intervene(
-    journal: Journal, saga: str, verb: str, request: ActionRequest, by: str
+    reader: SagaReader, saga: str, verb: str, request: ActionRequest, by: str
 ) -> ActionResult:
     """Preview an operator action, or record it if its consequences are still those of `version`."""
     intervention = Intervention(
@@ -310,9 +311,12 @@ async def intervene(
         request.step if isinstance(request, StepActionRequest | SkipRequest) else "",
         request.parse_result() if isinstance(request, SucceedRequest) else None,
     )
+    journal = reader.journal
     run = await journal.find_saga(saga)
     if run is None:
         raise HTTPProblem(404, f"there is no saga {saga}", "check the list of sagas")
+    if verb == "succeed":
+        await _require_codec(reader, saga)
     result = await _apply(journal, run, intervention, confirmed=None)
     version = _compute_version(run, result)
     labels = await label_intervention(journal, run, result)
@@ -336,6 +340,14 @@ async def intervene(
         labels=labels,
         version=version,
     )
+
+
+async def _require_codec(reader: SagaReader, saga: str) -> None:
+    try:
+        await require_codec_to_append(reader, saga)
+    except PayloadCodecError as error:
+        problem, _, fix = str(error).rpartition(": ")
+        raise HTTPProblem(409, problem, fix) from error
 
 
 async def _apply(
@@ -474,7 +486,9 @@ async def send_event(
     coordinator: Coordinator, saga: str, request: SendEventRequest, by: str
 ) -> ActionResult:
     """Append an event to the saga's journal, where the saga's owner picks it up."""
-    journal = await select_journal((await get_saga_reader(coordinator)).journal, saga)
+    reader = await get_saga_reader(coordinator)
+    await _require_codec(reader, saga)
+    journal = await select_journal(reader.journal, saga)
     try:
         value = store.parse_event_value(request.text) if request.text else request.value
         sent = store.create_event(request.event, value, request.key or None, by)

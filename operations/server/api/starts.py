@@ -7,11 +7,12 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.coordinator.errors import ConfigurationError, PayloadCodecError
 from syncpoint.coordinator.log.journal import Journal
 from syncpoint.saga.journal.schedules import NoSuchSchedule, TriggeredMeanwhile
 
 from ...admin import starts
+from ...admin.sagas import SagaReader
 from ...admin.starts import (
     DETAILED_OUTCOMES,
     SCHEDULE_ACTIONS,
@@ -25,6 +26,13 @@ from .schemas import ActionResult, AvailableAction
 from .transactions import validate_reason
 
 _T = TypeVar("_T")
+
+_STATUSES: dict[type[Exception], int] = {
+    NoSuchSchedule: 404,
+    PayloadCodecError: 409,
+    SagaIdTaken: 409,
+    TriggeredMeanwhile: 409,
+}
 
 
 class StartSagaRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -88,10 +96,10 @@ class ScheduleResponse(msgspec.Struct, frozen=True):
 async def _or_problem(pending: Awaitable[_T]) -> _T:
     try:
         return await pending
-    except (ConfigurationError, NoSuchSchedule, SagaIdTaken, TriggeredMeanwhile) as error:
+    except (ConfigurationError, *_STATUSES) as error:
         problem, _, fix = str(error).rpartition(": ")
-        status = {NoSuchSchedule: 404, SagaIdTaken: 409, TriggeredMeanwhile: 409}
-        raise HTTPProblem(status.get(type(error), 400), problem or fix, problem and fix) from error
+        status = _STATUSES.get(type(error), 400)
+        raise HTTPProblem(status, problem or fix, problem and fix) from error
 
 
 async def _respond(pending: Awaitable[Started], dry_run: bool) -> StartResult:
@@ -102,10 +110,10 @@ async def _respond(pending: Awaitable[Started], dry_run: bool) -> StartResult:
     )  # fmt: skip
 
 
-async def start_saga(journal: Journal, request: StartSagaRequest) -> StartResult:
+async def start_saga(reader: SagaReader, request: StartSagaRequest) -> StartResult:
     """Enqueue a saga by name."""
     pending = starts.start_saga(
-        journal, request.function, request.arguments, saga=request.id, service=request.service,
+        reader, request.function, request.arguments, saga=request.id, service=request.service,
         at=request.at, ahead=request.ahead, dry_run=request.dry_run,
     )  # fmt: skip
     return await _respond(pending, request.dry_run)
