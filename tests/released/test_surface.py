@@ -51,6 +51,7 @@ BREAKS = (
     " late-commit is gone",
     " not-enlisted is gone",
     " old-etcd is gone",
+    " outbox-other-database is gone",
     " record-rolled-back is gone",
     " remote-call-changed is gone",
     " remote-key-repeated is gone",
@@ -58,6 +59,7 @@ BREAKS = (
     " step-rejected is gone",
     " task-still-running is gone",
     " unflushed-update is gone",
+    " two-outboxes is gone",
     " write-rolled-back is gone",
 )
 """The ends of the differences that are intended, and that the upgrade guide explains."""
