@@ -14,7 +14,6 @@ from syncpoint.coordinator.engine.statistics.stats import DueWork
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.runtime.log_setup import emit
 from syncpoint.coordinator.runtime.scheduling import now_ms, run_background_job
-from syncpoint.saga.core.status import SagaStatus
 from syncpoint.saga.journal.monitor import SagaMonitor, StuckSaga
 from syncpoint.saga.journal.workers import WorkerDirectory
 
@@ -46,7 +45,7 @@ class MissingWorkerReporter:
         for work in due:
             if work.kind == "schedule" and work.overdue:
                 function = work.name.partition("@")[0]  # the suffix makes the name unique
-                if _lacks_worker(self._workers, work.service, function, at_ms):
+                if not self._workers.has_worker(work.service, function):
                     counts[work.service, function] += work.count or 0
         self._logged_ms = {
             key: logged_ms
@@ -67,12 +66,6 @@ class MissingWorkerReporter:
             )
 
 
-def _lacks_worker(workers: WorkerDirectory, service: str, function: str, at_ms: int) -> bool:
-    """Return whether a saga of this function would be unowned if it had long been due."""
-    status = SagaStatus(saga="", run="", function=function, service=service, began_ms=0, due_ms=0)
-    return workers.is_unowned(status, at_ms)
-
-
 async def watch_workers(coordinator: Coordinator, functions: Collection[str]) -> None:
     """Report missing workers until cancelled, reading sagas only while `functions` lack one."""
     monitor = SagaMonitor()
@@ -83,7 +76,7 @@ async def watch_workers(coordinator: Coordinator, functions: Collection[str]) ->
     async def check() -> None:
         members = await coordinator._require_engine().cluster.read_members()
         monitor.workers.update(members, now_ms(), overdue_after)
-        if any(_lacks_worker(monitor.workers, "", function, now_ms()) for function in functions):
+        if not all(monitor.workers.has_worker("", function) for function in functions):
             survey = await survey_sagas(coordinator, monitor, members)
             reporter.report(survey.stuck, await read_schedules(coordinator), now_ms())
 

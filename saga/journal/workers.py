@@ -147,11 +147,13 @@ class WorkerDirectory:
             or status.stored_due_ms in BACKLOG_DUE_TIMES
         ):
             return False
-        return now_ms - status.due_ms > self.grace_ms and not self._has_worker(status)
+        return now_ms - status.due_ms > self.grace_ms and (
+            status.is_lra or not self.has_worker(status.service, status.function, status.run)
+        )
 
-    def _has_worker(self, status: SagaStatus) -> bool:
-        run = _hash(status.run)
-        return not status.is_lra and any(
-            _takes(worker, status.service, status.function) and run not in worker.rejected
+    def has_worker(self, service: str, function: str, run: str = "") -> bool:
+        """Return whether a live or restarting worker takes the function, and `run` if given."""
+        return any(
+            _takes(worker, service, function) and not (run and _hash(run) in worker.rejected)
             for worker in chain(self._present, self._missed_ms)
         )
