@@ -14,6 +14,7 @@ import asyncio
 import threading
 from collections.abc import Callable, Sequence
 from contextvars import Context
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
@@ -30,10 +31,12 @@ if TYPE_CHECKING:
 Insert = tuple[str, Sequence[Any]]
 _Execute = Callable[[str, Sequence[Any]], Any]
 
+_EPOCH = datetime.fromtimestamp(0, UTC)
+
 # A physical copy has the system identifier of its original, but another start time.
 _SERVER = "(extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint"
 # A database has the table OIDs of its template. Reading its own OID would need a subquery.
-_DATABASE = "hashtextextended(current_database(), 0)"
+_DATABASE = "hashtextextended(current_database(), '0')"
 _TABLE = f"'{TABLE}'::regclass::oid"
 _IS_ONLY_TABLE = f"""NOT EXISTS (
     SELECT FROM pg_catalog.pg_class WHERE relname = '{TABLE}' AND oid <> {_TABLE})"""
@@ -57,9 +60,11 @@ class TableIdentity(msgspec.Struct, frozen=True):
     @property
     def clause(self) -> str:
         """The WHERE clause that holds only on a connection that leads to this table."""
+        # Quoted constants need no casts, which halves the server's work for this clause.
+        started = _EPOCH + timedelta(microseconds=self.server)
         return (
-            f" WHERE {_TABLE} = {self.table:d} AND {_DATABASE} = {self.database:d} "
-            f"AND {_SERVER} = {self.server:d}"
+            f" WHERE {_TABLE} = '{self.table:d}' AND {_DATABASE} = '{self.database:d}' "
+            f"AND pg_postmaster_start_time() = '{started.isoformat()}'"
         )
 
 
@@ -110,7 +115,7 @@ class OutboxLocation:
         clause = self._branch_clause
         while not await _count_rows(execute, statement + clause, values, blocking):
             own = self._identify_blocking() if blocking else await self._identify()
-            failed, clause = clause, f" WHERE {_TABLE} = {own.table:d}"
+            failed, clause = clause, f" WHERE {_TABLE} = '{own.table:d}'"
             self._branch_clause = clause
             if clause == failed:
                 raise self._search_path_error(f"another {TABLE}", own)
