@@ -115,11 +115,11 @@ async def test_columns_outside_the_record_block_nothing(shop, topic):
 async def test_row_that_the_brokers_judge_blocks_no_other_topic(shop, broker, topic, change):
     await shop.send(new_topic(broker), SENT)
     await shop.send(topic, SENT)
-    _, second, *_ = rows(shop.database)
+    _, second, third, *_ = rows(shop.database)
     update_row(shop, second, change)
     relay = shop.relay()
     await relay.once()
-    assert (rows(shop.database), list(relay.held)) in [([], []), ([2, 3], [2])]
+    assert (rows(shop.database), list(relay.held)) in [([], []), ([second, third], [second])]
     await check_exactly_once(shop.servers, topic, SENT)
 
 
