@@ -31,7 +31,7 @@ from tests.support.waiting import until
 
 TEXT = page.guide("kafka")
 SHOP, RELAY, OWN_TRANSACTION, SASL, PARTITIONER = page.blocks(TEXT, "python")
-[ORDERED] = page.blocks(page.reference("sending"), "python")
+_, ORDERED = page.blocks(page.reference("sending"), "python")
 [PREPARED] = page.blocks(page.guide("kafka-without-outbox"), "python")
 HANDLER, LIFESPAN = page.blocks(page.guide("consuming"), "python")
 AVRO, ASYNC_AVRO = page.blocks(page.reference("consumers"), "python")
