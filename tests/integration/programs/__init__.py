@@ -7,6 +7,7 @@
 | `syntax`, `configuration`               | a program's tree, and the setup on which it runs   |
 | `grammar`, `printer`                    | generate a tree from a seed, and print it          |
 | `connection_sends`                      | add `send(connection=...)` to a generated tree     |
+| `routed_sends`                          | add a send through another bind, database or table |
 | `plain_starts`                          | add sagas and events outside global transactions   |
 | `schedule`                              | order the steps of a program's tasks               |
 | `model`, `frames`, `calls`, `tenants`   | work out the results that the manual allows        |

@@ -56,6 +56,8 @@ class Configuration:
         has_connection_sends: False for a recorded release that lacks `send(connection=...)`.
         has_saga_checks: False for a recorded release that starts a saga in a plain `atomic()`
             block, and compensates after an undeclared exception.
+        has_send_checks: False for a recorded release that accepts any object as `connection`, and
+            lets it discard a record.
     """
 
     stack: str
@@ -65,6 +67,7 @@ class Configuration:
     has_broker: bool = False
     has_connection_sends: bool = True
     has_saga_checks: bool = True
+    has_send_checks: bool = True
 
     @property
     def is_sync(self):
@@ -77,6 +80,11 @@ class Configuration:
     @property
     def has_engine(self):
         return self.stack.startswith("sqlalchemy")
+
+    @property
+    def has_tenant_outbox(self):
+        """Only some worlds have one, since a second table changes the check of every send."""
+        return self.has_send_checks and self.layout not in ("one", "two")
 
     @property
     def databases(self):

@@ -76,7 +76,8 @@ class ConnectionSends:
         body = [*self.fill(via, 0), end, *self.fill(via, MAX_DEPTH)]
         if self.chance(0.7):
             body.append(self.new(syntax.Commit, via, "a"))
-        return [replace(block, body=tuple(body))]
+            return [replace(block, body=tuple(body))]
+        return [self.new(syntax.Catch, body=(replace(block, body=tuple(body)),))]  # closing raises
 
     def guard(self, block, via, depth):
         """Fill a block, which may then raise, and catch its exception."""

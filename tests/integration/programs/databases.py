@@ -94,6 +94,14 @@ class PostgresTables:
             SELECT leaks, items, (SELECT array_agg(ARRAY[value, header]) FROM sent) FROM collect()
         """
 
+    def add_unread_outbox(self, statements, schema):
+        """Create an outbox whose records are never collected, as if it had no relay."""
+        with self._connection.transaction():
+            self._connection.execute(f"CREATE SCHEMA IF NOT EXISTS {schema}")
+            self._connection.execute(f"SET LOCAL search_path = {schema}")
+            for statement in statements:
+                self._connection.execute(statement)
+
     def list_tags(self):
         """Return the tags of the rows that are visible now."""
         return [tag for (tag,) in self._connection.execute("SELECT tag FROM item")]

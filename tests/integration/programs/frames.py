@@ -24,12 +24,18 @@ from .grounds import Ground
 from .model import Model
 from .reporting import Deferred, Execution, Locked
 from .savepoints import Savepoint
-from .syntax import ORM, PROVIDED, SESSION, STOCK
+from .syntax import ORM, PROVIDED, SESSION, STOCK, Route
 from .tenants import NO_TENANT, Setting, is_foreign, list_allowed_tenants
 
 IMMEDIATE_FAILURES = ("bad", "conflict")
 UNCOMMITTED = (State.PENDING, State.SENT)
 NO_WRITES = syntax.Read | syntax.Open | syntax.Catch | syntax.Raise | syntax.Concurrently
+REFUSED_ROUTES = {
+    Route.TWO_BINDS: Ground.OTHER_BIND,
+    Route.OTHER_DATABASE: Ground.OTHER_OUTBOX,
+    Route.TENANT: Ground.OTHER_OUTBOX,
+    Route.USING: Ground.OTHER_ALIAS,
+}
 
 
 @dataclass(frozen=True, eq=False)
@@ -443,6 +449,21 @@ class Frame:
             effect.state = State.SENT
             handle.effects.append(effect)
 
+    @contextmanager
+    def on_routed_send(self, node, execution):
+        """The row and the record are both stored, or the statement raises and neither is."""
+        if ground := REFUSED_ROUTES.get(node.route):
+            self.model.grounds.add(ground)
+        row_db = "b" if node.route in (Route.OTHER_DATABASE, Route.USING) else "a"
+        with (
+            self.producing("row", execution, db=row_db),
+            self.producing("routed record", execution, db="a") as record,
+        ):
+            record.tag = f"record {execution.tag}"
+            yield
+        if ground:
+            self.model.disagree(f"accepted {node.route}")
+
     def on_enqueue(self, _, execution):
         return self.reaching_saga("saga", execution)
 
@@ -489,6 +510,8 @@ class Frame:
             yield inner
             if node.begins:
                 block_end.enter(inner.using(handle) if handle.effects else nullcontext())
+            elif self.model.configuration.has_send_checks:
+                block_end.enter(self.closing_with_records((handle, *bound)))
 
         execution.enter_body = enter_body
         try:
@@ -503,6 +526,18 @@ class Frame:
         finally:
             for each in (handle, *bound):
                 self.close(each)
+
+    @contextmanager
+    def closing_with_records(self, handles):
+        """Surround the end of a block, which must raise if that discards a plain record."""
+        sent = (effect for each in handles for effect in each.list_effects(State.SENT))
+        records = [each for each in sent if each.kind == "plain record"]
+        if records:
+            self.model.grounds.add(Ground.UNCOMMITTED_RECORD)
+        yield
+        is_decided = not (self.is_active or any(each.is_broken for each in handles))
+        if is_decided and any(not each.undecided for each in records):
+            self.model.disagree("a session discarded a record in silence")
 
     def close(self, handle):
         handle.in_block = False

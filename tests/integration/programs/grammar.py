@@ -15,6 +15,7 @@ from . import syntax
 from .configuration import STOCK_DB
 from .connection_sends import add_connection_sends
 from .plain_starts import add_plain_starts
+from .routed_sends import add_routed_send
 from .syntax import CONNECTION, ORM, PROVIDED, SESSION, SHOP, STOCK
 
 STATEMENTS = {
@@ -586,5 +587,6 @@ def generate(seed, configuration):
     for attempt in itertools.count():
         program = Generator(f"{seed}.{attempt}", configuration).make_program()
         if sum(1 for _ in syntax.walk(program)) <= MAX_STATEMENTS:
-            return add_plain_starts(add_connection_sends(program, seed), seed)
+            program = add_plain_starts(add_connection_sends(program, seed), seed)
+            return add_routed_send(program, seed)
     raise AssertionError("unreachable")

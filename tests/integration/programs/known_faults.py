@@ -238,6 +238,35 @@ def skip_joined_sends():
     ConnectionSender.send_blocking = lambda *arguments: current() or send(*arguments)
 
 
+def forget_sent_records():
+    """Plant a bug by which a session closes or commits without regard to its record."""
+    from syncpoint.participants.kafka.outbox.sending import sessions
+
+    sessions.track_record = lambda *_: None
+
+
+def send_through_reader():
+    """Plant a bug by which a routing session is asked for the bind of a read."""
+    from syncpoint.participants.kafka.outbox.sending import sessions
+
+    forget_sent_records()  # or the commit would be refused
+    sessions.get_write_bind = lambda session, _: session.get_bind()
+
+
+def accept_any_outbox():
+    """Plant a bug by which a record goes to whichever outbox its connection finds."""
+    from syncpoint.participants.kafka.outbox.location import OutboxLocation
+
+    OutboxLocation.insert = lambda _, target, insert: target.execute(insert)
+
+
+def ignore_alias_of_signal():
+    """Plant a bug by which a receiver may send on another alias than that of its row."""
+    from syncpoint.participants.kafka.outbox.sending.connections import DjangoCaller
+
+    DjangoCaller._require_alias_of_signal = lambda _: None
+
+
 def release_locks_early():
     """Plant a bug by which a lock is free again before its block begins."""
     from syncpoint.coordinator.locks.lock import Lock

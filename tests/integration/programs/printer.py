@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 
 from . import syntax
-from .syntax import CONNECTION, ORM, PROVIDED, SESSION, STOCK
+from .syntax import CONNECTION, ORM, PROVIDED, SESSION, STOCK, Route
 
 TASK_RUNNERS = {"group": "run_in_task_group", "gather": "gather", "start": "start_tasks"}
 
@@ -120,6 +120,8 @@ class Printer:
                 return [f"await events.blocking.send('orders', {value}, headers={headers})"]
             case syntax.SendThrough():
                 return self.send_through(node)
+            case syntax.RoutedSend():
+                return self.routed_send(node)
             case syntax.Enqueue():
                 return [f"await idle_saga.with_id({self.tag(node)}).at(TOMORROW).enqueue()"]
             case syntax.Notify():
@@ -190,6 +192,39 @@ class Printer:
             f"batch.append(key=None, timestamp=None, {record})",
             f"await events.blocking.send_batch(batch, 'orders', partition=0, connection={target})",
         ]
+
+    def routed_send(self, node):
+        tag = self.tag(node)
+        send = f"await events.blocking.send('orders', 'record ' + {tag}, connection=target)"
+        db = "b" if node.route == Route.OTHER_DATABASE else "a"
+        tenant = "'SET LOCAL search_path = tenant, public'"
+        if self.configuration.is_django:
+            alias = django_alias(db)
+            lines = [f"target = connections[{alias!r}]"]
+            if node.route == Route.USING:
+                lines += indent("def announce(**_):", [send])
+                head = "with atomic(), atomic('b'), receiving_saves(announce):"
+                return lines + indent(head, [f"ItemB(tag={tag}).save(using='b')"])
+            head = f"with atomic({alias!r}):"
+            select_tenant = f"target.cursor().execute({tenant})"
+            write = [f"ItemA(tag={tag}).save(using={alias!r})"]
+        elif self.configuration.has_engine:
+            arguments = {
+                Route.SPLIT: "info={'writer': engine_a, 'reader': second_engine_a}",
+                Route.TWO_BINDS: "engine_a, binds={ItemA: second_engine_a}",
+            }.get(node.route, f"engine_{db}")
+            kind = "SplitSession" if node.route == Route.SPLIT else "Session"
+            lines = []
+            head = f"async with {kind}({arguments}) as target, target.begin():"
+            select_tenant = f"await target.execute(text({tenant}))"
+            write = ["await target.execute(text('SELECT 1'))", f"target.add(ItemA(tag={tag}))"]
+        else:
+            lines = []
+            head = f"async with await connect(URL_{db.upper()}) as target:"
+            select_tenant = f"await target.execute({tenant})"
+            write = [f"await target.execute(INSERT.format({tag}))"]
+        start = [select_tenant] if node.route == Route.TENANT else []
+        return lines + indent(head, [*start, *write, send])
 
     def raise_error(self, node):
         error = "TransactionAborted('planned', retryable=True)" if node.retryable else "Planned()"

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager
+from functools import partial
 from urllib.parse import urlsplit
 
 import django
+import psycopg
 import pymysql
 import sqlalchemy
 from django.conf import settings
@@ -33,8 +36,12 @@ def set_up_stack(configuration, urls):
     """Return the names for programs, which include each participant, and the engines."""
     if configuration.is_django:
         return _set_up_django(configuration, urls), []
+    is_sync = configuration.is_sync
+    split = SplitSession if is_sync else partial(AsyncSession, sync_session_class=SplitSession)
     names = {
-        "Session": orm.Session if configuration.is_sync else AsyncSession,
+        "Session": orm.Session if is_sync else AsyncSession,
+        "SplitSession": split,
+        "connect": (psycopg.Connection if is_sync else psycopg.AsyncConnection).connect,
         "BINDS": {},
         "text": sqlalchemy.text,
         "listen": listen,
@@ -44,7 +51,7 @@ def set_up_stack(configuration, urls):
         item, account = _define_mapped_classes(db)
         names |= {item.__name__: item, account.__name__: account}
         names[f"ON_{db.upper()}"] = {"mapper": item}
-        source = urls[db]
+        source = names[f"URL_{db.upper()}"] = urls[db]
         if configuration.has_engine:
             source = names[f"engine_{db}"] = _create_engine(configuration, db, urls[db])
             if db != STOCK_DB:
@@ -52,7 +59,28 @@ def set_up_stack(configuration, urls):
             engines.append(source)
         kind = MySQL if configuration.is_mysql(db) else PostgreSQL
         names[db] = kind(db, source, auto_enlist=configuration.auto_enlist)
+    if configuration.has_engine:
+        names["second_engine_a"] = _create_engine(configuration, "a", urls["a"])
+        engines.append(names["second_engine_a"])
     return names, engines
+
+
+class SplitSession(orm.Session):
+    """The routing session of SQLAlchemy's manual, with its engines in `info`."""
+
+    def get_bind(self, mapper=None, *, clause=None, **_):
+        is_write = self._flushing or isinstance(clause, sqlalchemy.Update | sqlalchemy.Delete)
+        engine = self.info["writer" if is_write else "reader"]
+        return getattr(engine, "sync_engine", engine)
+
+
+@contextmanager
+def receiving_saves(receiver):
+    models.signals.post_save.connect(receiver)
+    try:
+        yield
+    finally:
+        models.signals.post_save.disconnect(receiver)
 
 
 def listen(session, event, function):
@@ -105,6 +133,7 @@ def _set_up_django(configuration, urls):
         "connections": connections,
         "atomic": transaction.atomic,
         "on_commit": transaction.on_commit,
+        "receiving_saves": receiving_saves,
     }
     for table, column in COLUMNS.items():
         attributes = {

@@ -6,6 +6,7 @@ A field's default is its plainest value, which the shrinker tries.
 from __future__ import annotations
 
 from dataclasses import dataclass, fields
+from enum import StrEnum
 
 from .configuration import Configuration
 
@@ -19,6 +20,18 @@ SHOP = "shop"
 STOCK = "stock"
 
 HEADERS = (b"plain", b"it's", b"50% \\n", "é".encode(), b"\x00\xff")
+
+
+class Route(StrEnum):
+    """The way of a `RoutedSend`. Syncpoint must accept the first two, and refuse the others."""
+
+    DIRECT = "direct"
+    SPLIT = "a session that splits reads and writes"
+    TWO_BINDS = "a session whose row has another bind"
+    OTHER_DATABASE = "a connection to another database's outbox"
+    TENANT = "a connection to a tenant's outbox"
+    USING = "a receiver for a row of another alias"
+
 
 statement = dataclass(frozen=True, repr=False)
 
@@ -109,6 +122,15 @@ class SendThrough(Access):
 
     header: int = 0
     is_batch: bool = False
+
+
+@statement
+class RoutedSend(Node):
+    """A plain transaction with a row and a record. `failure` and `once` are those of `Write`."""
+
+    route: str = Route.DIRECT.value
+    failure: str = ""
+    once: bool = False
 
 
 @statement

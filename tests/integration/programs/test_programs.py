@@ -9,6 +9,7 @@ from contextlib import closing
 
 import pytest
 
+from tests.support.marks import long
 from tests.support.tools import ROOT
 
 from . import syntax
@@ -21,21 +22,25 @@ from .known_faults import (
     MAX_PROGRAMS,
     REPAIRED_IN,
     abort_after_any_savepoint,
+    accept_any_outbox,
+    forget_sent_records,
     has_connection_send,
     has_lock,
     has_savepoint_and_two_databases,
     has_savepoint_around_event,
     has_savepoint_around_saga,
     has_savepoint_around_service,
+    ignore_alias_of_signal,
     keep_locks,
     release_locks_early,
     reuse_session_connection,
+    send_through_reader,
     skip_before_commit_callbacks,
     skip_joined_sends,
 )
 from .printer import print_program
 from .servers import Servers
-from .syntax import CONNECTION, STOCK
+from .syntax import CONNECTION, STOCK, Route
 
 SAMPLE_SIZE = 25
 """The number of seeds from each block of the sample."""
@@ -161,6 +166,46 @@ def test_lost_flush_is_found_and_shrunk(campaign):
 def test_fault_of_a_connection_send_is_found(campaign, bug, seeds, kind):
     jobs = plan_jobs(seeds, planted_bug=bug, selects=has_connection_send)
     assert kind in {each.disagreement.kind for each in campaign.run(jobs).findings}
+
+
+def test_record_discarded_in_silence_is_found(campaign):
+    jobs = plan_jobs(range(100), planted_bug=forget_sent_records, selects=has_connection_send)
+    kinds = {each.disagreement.kind for each in campaign.run(jobs).findings}
+    assert "a session discarded a record in silence" in kinds
+
+
+@pytest.mark.parametrize(
+    ("route", "stack", "bug"),
+    [
+        (Route.TWO_BINDS, "sqlalchemy-asyncpg", forget_sent_records),
+        (Route.USING, "django", ignore_alias_of_signal),
+        long(Route.OTHER_DATABASE, "psycopg", accept_any_outbox),
+        long(Route.TENANT, "django", accept_any_outbox),
+    ],
+)
+def test_acceptance_of_a_wrong_route_is_found(campaign, route, stack, bug):
+    body = (syntax.RoutedSend(1, route.value),)
+    program = syntax.Program(Configuration(stack, "mixed"), body)
+    assert not campaign.run(plan_replay(program)).findings
+    (finding,) = campaign.run(plan_replay(program, planted_bug=bug)).findings
+    assert finding.disagreement.kind in (f"accepted {route}", "missing routed record")
+
+
+@pytest.mark.long
+def test_record_sent_through_a_reader_is_found(campaign):
+    """The session commits its two binds in any order, so one order among many shows the bug."""
+    sends = [syntax.RoutedSend(2 * n, Route.SPLIT.value, "late-bad") for n in range(40)]
+    body = tuple(syntax.Catch(each.number + 1, (each,)) for each in sends)
+    program = syntax.Program(Configuration("sqlalchemy-psycopg2", "one"), body)
+    assert not campaign.run(plan_replay(program)).findings
+    (finding,) = campaign.run(plan_replay(program, planted_bug=send_through_reader)).findings
+    assert finding.disagreement.kind == "extra routed record"
+
+
+def test_every_route_occurs():
+    programs = (generate(seed, configure(seed)) for seed in range(0, LONG_PROGRAMS, 20))
+    nodes = (node for program in programs for node in syntax.walk(program))
+    assert {each.route for each in nodes if isinstance(each, syntax.RoutedSend)} == set(Route)
 
 
 @pytest.mark.long

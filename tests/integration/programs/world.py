@@ -119,6 +119,10 @@ class World:
         self._next_holders = NextHolders(self.coordinator, self._list_tags)
         outbox = schema_statements(self.coordinator, participants=["events"], log=False)
         self._tables["a"].add_outbox(outbox)
+        if configuration.has_tenant_outbox:
+            self._tables["a"].add_unread_outbox(outbox, "tenant")
+        if isinstance(second := self._tables.get("b"), PostgresTables):
+            second.add_unread_outbox(outbox, "public")
         self._sagas = SagaHost(self.coordinator, configuration.is_sync)
         self._names |= {
             "INSERT": "INSERT INTO item (tag) VALUES ('{}')",
