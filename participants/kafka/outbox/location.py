@@ -46,6 +46,8 @@ SELECT {_SERVER} AS server, {_DATABASE} AS database, {_TABLE}::bigint AS table,
        {_IS_ONLY_TABLE} AS is_only_table,
        (SELECT concat_ws('.', current_database(), relnamespace::regnamespace, relname)
           FROM pg_catalog.pg_class WHERE oid = {_TABLE}) AS name"""
+# Applications often have codecs for `bigint`, `text` and `json`.
+_IDENTIFY_AS_JSON = f"SELECT to_json(found)::varchar FROM ({_IDENTIFY}) AS found"
 
 
 class TableIdentity(msgspec.Struct, frozen=True):
@@ -100,7 +102,8 @@ class OutboxLocation:
         clause = self._clause
         count = await target.execute((statement + clause, values)) if clause else 0
         while count <= 0:
-            found = TableIdentity(*await target.fetch_row(_IDENTIFY))
+            (text,) = await target.fetch_row(_IDENTIFY_AS_JSON)
+            found = msgspec.json.decode(text, type=TableIdentity)
             if found.clause == clause:
                 if count < 0:
                     return

@@ -120,7 +120,7 @@ async def test_address_of_pooler_and_recreated_table_are_accepted(url):
 async def test_tenant_with_its_own_participant_uses_its_own_table(url, kind):
     query(url, TENANT)
     tenant = PostgreSQL("ledger", f"{url}?options=-csearch_path%3Dtenant")
-    async with open_caller(kind, url) as own:
+    async with open_caller(kind, url, has_codecs=True) as own:
         caller = Caller(kind, own.connection, tenant)
         async with caller.transaction():
             with pytest.raises(ConfigurationError, match=r"leads to \w+\.public\."):
