@@ -91,6 +91,21 @@ def take_limit_lock(xid: Xid, seconds: int, *, will_reset: bool) -> str:
     return f"SELECT {unlock}, pg_try_advisory_lock_shared({limit_key}, {stored_key}); END AND CHAIN"
 
 
+def limit_own_transaction(log: LogId) -> str:
+    """Build the message that adds a limit lock to a branch that `transaction_timeout` limits.
+
+    That timer does not interrupt a reply that the client has stopped reading. The query takes the
+    snapshot, so this suits only Syncpoint's own transactions.
+    """
+    seconds = "ceil(extract(epoch FROM current_setting('transaction_timeout')::interval))::int"
+    return (
+        "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; "
+        f"SELECT pg_try_advisory_xact_lock_shared({_PREFIX} + seconds, {_log_key(log)}) "
+        f"FROM (SELECT {seconds} AS seconds) AS setting "
+        f"WHERE seconds BETWEEN 1 AND {MAX_LOCK_SECONDS}"
+    )
+
+
 def with_unlock(ending: bytes) -> bytes:
     """Make the message that ends a branch release its limit lock, without returning more rows.
 

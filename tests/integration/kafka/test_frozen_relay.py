@@ -86,7 +86,7 @@ async def test_claim_holds_nothing_while_its_reply_is_sent(
 async def test_ordinary_round_ends_although_its_reply_is_not_read(
     postgres_server, url, broker, topic, tmp_path, has_transaction_timeout
 ):
-    if has_transaction_timeout:  # which replaces the limit lock
+    if has_transaction_timeout:  # which does not interrupt a blocked write
         enable_transaction_timeout(url)
     place = url, broker.bootstrap_servers, f"sqlite:///{tmp_path}/log.db"
     insert_large_rows(url, topic)
@@ -109,7 +109,7 @@ async def test_consumers_statement_ends_although_its_reply_is_not_read(
     log = f"sqlite:///{tmp_path}/log.db"
     other = Shop(url, log=log)
     await other.events._outbox.create()
-    locking = f"SELECT pg_advisory_xact_lock(1), {PADDING} FROM generate_series(1, {ROW_COUNT})"
+    locking = "SELECT pg_advisory_xact_lock(1), repeat('a', 20000000)"
     async with freezing_shop(postgres_server, url, other.servers, log) as (shop, proxy):
         database = ConsumerDatabase(shop.coordinator, shop.events._outbox)
         with server_limit(3):
