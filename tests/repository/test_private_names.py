@@ -26,8 +26,9 @@ ALLOWED_FOREIGN_NAMES = {
     "_fields",
     "_asdict",
     "_conn",
+    "_params",
 }
-"""Documented names of `sys`, `os`, rows, models and named tuples, and one of psycopg's cursors."""
+"""Documented names of `sys`, `os`, rows, models and named tuples, and two names of drivers."""
 HOOKS = {"_autobegin_t", "_timer_handle_cancelled", "_close_special"}
 """Names that a subclass defines for the library to use, so that they look like our own."""
 PRIVATE = re.compile(r"\b_[A-Za-z]\w*")
