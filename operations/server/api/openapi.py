@@ -199,9 +199,9 @@ def _schemas() -> tuple[dict[type[Any], dict[str, Any]], dict[str, Any]]:
     types += [endpoint.request_type for endpoint in endpoints]
     generated, components = msgspec.json.schema_components(types, ref_template=REF_TEMPLATE)
     for action in ACTION_ENDPOINTS:
-        for name in action.filters:
+        for key in action.filters:
             fields = components[action.request_type.__name__]["properties"]
-            fields[name] = _optional_schema(fields[name])
+            fields[key] = _optional_schema(fields[key])
     published: dict[str, str] = {}
     for cls, reference in zip(types, generated, strict=True):
         if name := PUBLISHED_NAMES.get(cls):
