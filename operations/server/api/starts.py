@@ -28,6 +28,7 @@ from .transactions import validate_reason
 _T = TypeVar("_T")
 
 _STATUSES: dict[type[Exception], int] = {
+    ConfigurationError: 400,
     NoSuchSchedule: 404,
     PayloadCodecError: 409,
     SagaIdTaken: 409,
@@ -96,7 +97,7 @@ class ScheduleResponse(msgspec.Struct, frozen=True):
 async def _or_problem(pending: Awaitable[_T]) -> _T:
     try:
         return await pending
-    except (ConfigurationError, *_STATUSES) as error:
+    except tuple(_STATUSES) as error:
         problem, _, fix = str(error).rpartition(": ")
         status = _STATUSES.get(type(error), 400)
         raise HTTPProblem(status, problem or fix, problem and fix) from error
