@@ -21,6 +21,7 @@ from ..client import requests
 from ..client.cluster import KafkaCluster
 from ..client.failures import raise_for_code
 from ..outbox.consumer_tables import REQUEST_TABLE, RETRY_REQUESTS, describe_fix
+from ..outbox.outbox import Outbox
 from ..participant import Kafka
 from .group_protocol import CHECKED_RETRY_MARK, RETRY_MARK
 from .retry_requests import HAS_LETTER, IS_SKIPPED, TOPIC
@@ -216,16 +217,20 @@ async def _read_access(events: Kafka) -> dict[str, Any]:
 
 
 def _explain_access(events: Kafka, access: dict[str, Any]) -> str:
-    assert events._outbox is not None
     if access["may_write"]:
         return ""
     problem = "does not exist" if access["may_write"] is None else "this role may not use"
     return (
         f"a retry by a running member needs the table {REQUEST_TABLE} in "
-        f"{events._outbox.database.name}, which {problem}. Fix: {describe_fix(events.name)}"
+        f"{_get_outbox(events).database.name}, which {problem}. Fix: {describe_fix(events.name)}"
     )
 
 
 async def _fetch(events: Kafka, statement: str, *values: object) -> list[dict[str, Any]]:
-    assert events._outbox is not None
-    return await events._outbox.fetch_for_monitoring(statement, *values)
+    return await _get_outbox(events).fetch_for_monitoring(statement, *values)
+
+
+def _get_outbox(events: Kafka) -> Outbox:
+    outbox = events._outbox
+    assert outbox is not None
+    return outbox
