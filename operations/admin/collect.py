@@ -29,7 +29,8 @@ from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.log.base import Log, UndecodableRecord, scan_all_records
 from syncpoint.coordinator.log.incidents import is_restore, pending_promotions
 from syncpoint.coordinator.log.journal import Journal, SagaRun
-from syncpoint.coordinator.model import Branch, TransactionId, Xid, id_floor
+from syncpoint.coordinator.members.base import Heartbeat
+from syncpoint.coordinator.model import Branch, MemberId, TransactionId, Xid, id_floor
 from syncpoint.coordinator.participant import BranchStateReporter
 from syncpoint.coordinator.runtime.commands import complete_commands
 from syncpoint.coordinator.runtime.scheduling import system_ms
@@ -51,6 +52,11 @@ CONFIRM_SECONDS = 1.0
 _ATTEMPT_EVENTS = StepStarted, AttemptRetried, CompensationStarted
 
 Descriptions = dict[TransactionId, TransactionDescription]
+
+
+async def read_members(coordinator: Coordinator) -> Mapping[MemberId, Heartbeat]:
+    """Read the live members of an open coordinator's cluster; raises `LogUnavailable`."""
+    return await coordinator._require_engine().cluster.read_members()
 
 
 async def take_snapshot(

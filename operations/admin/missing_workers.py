@@ -17,6 +17,7 @@ from syncpoint.coordinator.runtime.scheduling import now_ms, run_background_job
 from syncpoint.saga.journal.monitor import SagaMonitor, StuckSaga
 from syncpoint.saga.journal.workers import WorkerDirectory
 
+from .collect import read_members
 from .due import read_schedules
 from .sagas import survey_sagas
 
@@ -74,7 +75,7 @@ async def watch_workers(coordinator: Coordinator, functions: Collection[str]) ->
     overdue_after = coordinator.settings.overdue_after
 
     async def check() -> None:
-        members = await coordinator._require_engine().cluster.read_members()
+        members = await read_members(coordinator)
         monitor.workers.update(members, now_ms(), overdue_after)
         if not all(monitor.workers.has_worker("", function) for function in functions):
             survey = await survey_sagas(coordinator, monitor, members)

@@ -15,6 +15,7 @@ from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.members.releases import describe_release
 from syncpoint.saga.journal.monitor import SagaMonitor
 
+from ..admin.collect import read_members
 from ..admin.consumer_watch import ConsumerWatch
 from ..admin.due import describe_due, measure_schedules_and_outboxes
 from ..admin.sagas import survey_sagas
@@ -75,7 +76,7 @@ def show_due_work(options: CommonOptions) -> int:
     coordinator = options.load_with_existing_log()
 
     async def measure() -> list[DueWork]:
-        members = await coordinator._require_engine().cluster.read_members()
+        members = await read_members(coordinator)
         survey = await survey_sagas(coordinator, SagaMonitor(), members)
         others, consumers = await asyncio.gather(
             measure_schedules_and_outboxes(coordinator),
