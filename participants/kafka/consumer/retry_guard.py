@@ -4,6 +4,7 @@ After its handler, a retry locks the partition's position, so that no record com
 and searches the records that have been handled meanwhile. A record whose handler is still running
 would commit afterwards, but without having seen the retry's rows. So the partition's owner handles
 no record during a retry, and any other process replaces the claim, which repeats that record.
+For the same reason, a retry is repeated if that of an earlier dead letter has committed meanwhile.
 """
 
 from __future__ import annotations
@@ -53,6 +54,8 @@ class RetryGuard:
 
     def __post_init__(self) -> None:
         self._loop = asyncio.get_running_loop()
+        self._earlier: list[int] | None = None
+        """The earlier dead letters with the key that existed before the handler."""
 
     async def check(self) -> None:
         """Raise `DeadLetterSuperseded` unless the dead letter may be retried now."""
@@ -60,11 +63,19 @@ class RetryGuard:
             return
         try:
             found = await self.search.check([self.letter_id])
+            if self._earlier is None:
+                self._earlier = await self.search.list_earlier(self.letter_id)
+                overtaking = []
+            else:
+                overtaking = await self.search.list_missing(self._earlier)
         except TransactionError as error:  # which must not replace the dead letter's error
             reason = f"cannot search for later records with the key: {one_line(error)}"
             raise TransactionAborted(reason, retryable=True) from error
         if found[self.letter_id].needs_choice:
             raise DeadLetterSuperseded
+        if overtaking:
+            reason = "an earlier dead letter with the key was retried or discarded meanwhile"
+            raise TransactionAborted(reason, retryable=True)
 
     async def lock_and_check(self, transaction: RunningTransaction) -> None:
         """Like `check`, after the handler, and with a result that holds until the commit."""

@@ -95,8 +95,21 @@ class SupersessionSearch:
         found = await self.preview([letter.id for letter in letters], seconds)
         return [msgspec.structs.replace(each, supersession=found[each.id]) for each in letters]
 
+    async def list_earlier(self, letter_id: int) -> list[int]:
+        """After `check`, return the remaining dead letters that precede one with the same key."""
+        ids = [each for scan in self._scans.values() for each in scan.list_earlier(letter_id)]
+        return sorted(set(ids).difference(await self.list_missing(ids)))
+
+    async def list_missing(self, ids: list[int]) -> list[int]:
+        """Return those of these dead letters that have been retried or discarded."""
+        missing: list[int] = []
+        for start in range(0, len(ids), PAGE_ROWS):
+            rows = await self._fetch(_READ_MISSING, ids[start : start + PAGE_ROWS])
+            missing.extend(row["id"] for row in rows)
+        return missing
+
     def clear(self) -> None:
-        """Start the next search at the dead letters that exist then, which may be far ahead."""
+        """Release the memory of the finished searches."""
         self._scans.clear()
 
     async def _search(
@@ -126,10 +139,7 @@ class SupersessionSearch:
         position = Position.decode(rows[0]["next_offset"] or 0, rows[0]["metadata"])
         scan = await self._update_scan(reader.partition, letters, position.offset)
         await scan.extend(reader, position.offset)
-        later = scan.list_later_letters(letters)
-        for start in range(0, len(later), PAGE_ROWS):
-            missing = await self._fetch(_READ_MISSING, later[start : start + PAGE_ROWS])
-            scan.count_as_handled(row["id"] for row in missing)
+        scan.count_as_handled(await self.list_missing(scan.list_later_letters(letters)))
         for letter in letters:
             if scan.has_later_record(letter):
                 found[letter.id] = Supersession.SUPERSEDED
@@ -141,15 +151,16 @@ class SupersessionSearch:
     async def _update_scan(
         self, partition: TopicPartition, letters: Sequence[_KeyedLetter], position: int
     ) -> _PartitionScan:
-        """Return a scan that has all dead letters before `position`."""
+        """Return a scan that has all dead letters from the first of these to `position`."""
+        start = min(letters[0].offset, position)
         scan = self._scans.get(partition)
-        if scan is not None and position >= scan.end:
+        if scan is not None and start <= scan.end <= position:
             if position > scan.end:
                 await self._add_newer_letters(partition, scan)
             if scan.covers(letters):
                 return scan
-        # The first search, or one after a restore or a reset of the group's offsets.
-        scan = self._scans[partition] = _PartitionScan()
+        # The first search, one for other offsets, or one after a restore or a reset of the group.
+        scan = self._scans[partition] = _PartitionScan(start)
         await self._add_newer_letters(partition, scan)
         return scan
 
@@ -175,11 +186,13 @@ class _KeyedLetter(msgspec.Struct, frozen=True):
 
 
 class _PartitionScan:
-    """The records before the offset `end` that have the key of one of a partition's letters."""
+    """The records from the offset `start` to `end` that have the key of a dead letter."""
 
-    def __init__(self) -> None:
-        self.end = 0
+    def __init__(self, start: int) -> None:
+        self.end = start
         self.last_id = 0
+        self._ids: dict[str, list[int]] = defaultdict(list)
+        """All dead letters by the digest of their key, including those before `start`."""
         self._letters: dict[int, _KeyedLetter] = {}
         self._by_key: dict[str, dict[int, int]] = {}
         """The id of the dead letter at each offset, by the digest of its key."""
@@ -191,6 +204,7 @@ class _PartitionScan:
         """Watch the keys of dead letters, except those whose offset the scan has passed."""
         for letter in letters:
             self.last_id = max(self.last_id, letter.id)
+            self._ids[letter.digest].append(letter.id)
             if letter.offset >= self.end:
                 self._letters[letter.id] = letter
                 self._by_key.setdefault(letter.digest, {})[letter.offset] = letter.id
@@ -200,9 +214,6 @@ class _PartitionScan:
 
     async def extend(self, reader: PartitionReader, position: int) -> None:
         """Read up to `position`, or as far as Kafka has records."""
-        if not self.end:
-            first = min((letter.offset for letter in self._letters.values()), default=position)
-            self.end = min(first, position)
         while self.end < position:
             records, end = await reader.read(self.end)
             if end <= self.end:
@@ -214,6 +225,11 @@ class _PartitionScan:
 
     def has_later_record(self, letter: _KeyedLetter) -> bool:
         return self._handled.get(letter.digest, -1) > letter.offset
+
+    def list_earlier(self, letter_id: int) -> list[int]:
+        """Return the ids of the dead letters that precede a watched one with the same key."""
+        letter = self._letters.get(letter_id)
+        return [each for each in self._ids[letter.digest] if each < letter_id] if letter else []
 
     def list_later_letters(self, letters: Sequence[_KeyedLetter]) -> list[int]:
         """Return the ids of the dead letters that follow one of these with the same key."""

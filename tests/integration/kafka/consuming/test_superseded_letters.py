@@ -15,6 +15,7 @@ from syncpoint._operations.admin.consumer_actions import (
     open_dead_letters,
 )
 from syncpoint._operations.server.access.tokens import Role
+from syncpoint.participants.kafka.consumer.partition_reader import PartitionReader
 from syncpoint.participants.kafka.consumer.supersession import SupersessionSearch
 from tests.integration.kafka.consuming.consumer_commands import (
     ConsumerCommands,
@@ -333,6 +334,45 @@ async def test_retry_does_not_revive_a_row_whose_deletion_is_uncommitted(
         if by == "member":
             await until_states(service, {1: "skipped"})
     assert customers.read() == {}
+
+
+async def test_retry_is_repeated_if_an_earlier_letter_commits_during_its_handler(
+    customers, service, orders, shell
+):
+    await customers.send(("ada", LONG), ("ada", None))
+    async with service.running(lambda record: 1 / 0, attempts=1):
+        await customers.until_consumed()
+    customers.fix()
+    deleted = asyncio.Event()
+    released = asyncio.Event()
+
+    async def handle(record):
+        await customers.handle(record)
+        deleted.set()
+        await released.wait()
+
+    async with service.running(handle):
+        await request(service, 2)
+        await until(deleted.is_set)
+        assert await shell.change("retry", 1, app=create_app(orders)) == 0
+        released.set()
+        await until_states(service, {2: "handled"})
+    assert customers.read() == {}
+
+
+async def test_search_starts_at_the_letter_in_question(customers, monkeypatch):
+    await customers.consume(("ada", LONG), ("eve", "Bern"), ("bob", LONG), ("ada", "Oslo"))
+    offsets = []
+    read = PartitionReader.read
+
+    async def note_offset(reader, offset, *arguments):
+        offsets.append(offset)
+        return await read(reader, offset, *arguments)
+
+    monkeypatch.setattr(PartitionReader, "read", note_offset)
+    assert await customers.letters.supersession.check([2]) == {2: "none"}
+    assert min(offsets) == 2
+    assert await customers.check() == ["superseded", "none"]
 
 
 async def test_member_keeps_its_claim_after_a_retry(customers, service, orders):
