@@ -10,7 +10,9 @@ import json
 import re
 from collections.abc import Iterator
 from decimal import Decimal
-from typing import Any
+from functools import reduce
+from operator import getitem
+from typing import Any, Literal, get_args, get_origin
 
 import msgspec
 
@@ -20,6 +22,8 @@ from syncpoint.coordinator.values.hints import UnionMember, describe, field_anno
 _MAY_BE_ROUNDED = re.compile(rb"[:,\[]\s*-?(?:[\d.]{17}|[\d.]+[eE][+-]?\d{3})")
 
 Path = tuple[str | int, ...]
+Reader = tuple[Path, object]
+"""A position below a node, and an annotation by which it may be read."""
 
 
 def quote_long_decimals(data: bytes, value_type: object) -> bytes:
@@ -28,24 +32,73 @@ def quote_long_decimals(data: bytes, value_type: object) -> bytes:
         return data
     try:
         document = json.loads(data.decode(), parse_float=msgspec.Raw, parse_constant=msgspec.Raw)
-        return msgspec.json.encode(_quote(document, value_type))
+        return msgspec.json.encode(_quote(document, [((), value_type)]))
     except (ValueError, RecursionError):
         return data  # the type's own decoder explains the error
 
 
-def _quote(node: Any, annotation: object) -> object:
-    hint = describe(annotation)
+def _quote(node: Any, readers: list[Reader]) -> object:
+    """Quote the numbers in a node that all their possible readers take as a `Decimal`."""
+    members = [each for path, annotation in readers if not path for each in _expand(annotation)]
     if isinstance(node, msgspec.Raw | int):
-        classes = {member.cls for member in hint.members}
-        if Decimal in classes and not (hint.is_open or classes & {str, float}):
+        classes = {member.cls for member in members}
+        if Decimal in classes and not classes & {object, str, float}:
             return _quote_if_rounded(node, is_integer_allowed=int in classes)
+    elif isinstance(node, dict | list):
+        parts = [(path, annotation) for path, annotation in readers if path]
+        for member in _select_members(node, members):
+            parts += _list_parts(node, member)
+        by_key: dict[Any, list[Reader]] = {}
+        for (key, *rest), annotation in parts:
+            if _has_path(node, (key,)):
+                by_key.setdefault(key, []).append((tuple(rest), annotation))
+        for key, inner in by_key.items():
+            node[key] = _quote(node[key], inner)
+    return node
+
+
+def _expand(annotation: object) -> Iterator[UnionMember]:
+    """Yield an annotation's alternatives, with `object` for any class, and without root models."""
+    hint = describe(annotation)
+    if hint.is_open:
+        yield UnionMember(object)
     for member in hint.members:
         if records.is_root_model(member.cls):
-            node = _quote(node, field_annotations(member)["root"])
-        elif isinstance(node, dict | list):
-            for path, part in _list_parts(node, member):
-                _quote_at(node, path, part)
-    return node
+            yield from _expand(field_annotations(member)["root"])
+        else:
+            yield member
+
+
+def _select_members(node: object, members: list[UnionMember]) -> list[UnionMember]:
+    """Return the alternatives of a union that fit a container best."""
+    if len(members) < 2:
+        return members
+    ratings = [_rate_fit(node, member.cls) for member in members]
+    best = max(ratings)
+    return [member for member, rating in zip(members, ratings, strict=True) if rating == best]
+
+
+def _rate_fit(node: Any, cls: type) -> int:
+    """Return -1 if a required field is absent or a tag differs, or else the number of tags."""
+    tags = 0
+    for name, field in records.pydantic_fields(cls).items():
+        paths = [path for path in _list_paths(cls, name) if _has_path(node, path)]
+        if not paths and field.is_required():
+            return -1
+        if paths and get_origin(field.annotation) is Literal:
+            allowed = [getattr(tag, "value", tag) for tag in get_args(field.annotation)]
+            if reduce(getitem, paths[0], node) not in allowed:
+                return -1
+            tags += 1
+    return tags
+
+
+def _has_path(node: Any, path: Path) -> bool:
+    try:
+        reduce(getitem, path, node)
+    except (LookupError, TypeError):
+        return False
+    return True
 
 
 def _quote_if_rounded(number: msgspec.Raw | int, *, is_integer_allowed: bool) -> object:
@@ -56,20 +109,7 @@ def _quote_if_rounded(number: msgspec.Raw | int, *, is_integer_allowed: bool) ->
     return number if is_exact else text
 
 
-def _quote_at(node: Any, path: Path, annotation: object) -> None:
-    try:
-        child = node[path[0]]
-    except (LookupError, TypeError):
-        return
-    if len(path) > 1:
-        _quote_at(child, path[1:], annotation)
-    elif isinstance(node, dict | list):
-        node[path[0]] = _quote(child, annotation)  # type: ignore[index]
-
-
-def _list_parts(
-    node: dict[str, object] | list[object], member: UnionMember
-) -> Iterator[tuple[Path, object]]:
+def _list_parts(node: dict[str, object] | list[object], member: UnionMember) -> Iterator[Reader]:
     """Yield the possible positions of a container's parts, with their annotations."""
     if annotations := field_annotations(member):
         names = records.field_names(member.cls) or annotations
@@ -82,6 +122,8 @@ def _list_parts(
         yield from (((key,), member.args[-1]) for key in node if len(member.args) == 2)
     elif member.args:
         yield from (((index,), member.args[0]) for index in range(len(node)))
+    elif member.cls is object or isinstance(node, member.concrete):
+        yield from (((key,), Any) for key in (node if isinstance(node, dict) else range(len(node))))
 
 
 def _list_paths(cls: type, name: str) -> list[Path]:

@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from decimal import Decimal
 from operator import attrgetter
 from types import MappingProxyType
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 from uuid import UUID
 
 import msgspec
@@ -195,6 +195,44 @@ def test_long_decimal_keeps_its_digits(value_type, document, path, price):
     value = create_deserializer(value_type)(document.replace("N", price).encode())
     assert attrgetter(path)(value) == Decimal(price)
     assert not isinstance(getattr(value, "other", None), str)
+
+
+class Paid(pydantic.BaseModel):
+    kind: Literal["paid"]
+    amount: Decimal
+
+
+class Measured(pydantic.BaseModel, strict=True):
+    kind: Literal["measured"]
+    amount: float
+
+
+class OtherEvent(pydantic.BaseModel):
+    kind: str
+    amount: Any
+
+
+class Refund(pydantic.BaseModel):
+    reason: str
+    amount: Decimal
+
+
+@pytest.mark.parametrize(
+    ("value_type", "kind", "amount_type"),
+    [
+        (Paid | Measured, "paid", Decimal),
+        (Paid | Measured, "measured", float),
+        (Annotated[Paid | Measured, pydantic.Field(discriminator="kind")], "measured", float),
+        (Paid | OtherEvent, "paid", Decimal),
+        (Paid | OtherEvent, "counted", float),
+        (Refund | OtherEvent, "counted", float),
+        (Paid | dict[str, Any], "counted", float),
+    ],
+)
+def test_long_number_has_the_type_of_its_own_member_of_a_union(value_type, kind, amount_type):
+    amount = "25.000000000000000001"
+    event = create_deserializer(value_type)(f'{{"kind": "{kind}", "amount": {amount}}}'.encode())
+    assert dict(event)["amount"] == amount_type(amount)
 
 
 def test_long_decimal_keeps_its_digits_in_collections():
