@@ -179,12 +179,13 @@ _ERROR_CLASS_NAMES = {
 }
 _RETRYABLE_STATUSES = {408, 425, 429, 502, 503, 504}
 """HTTP statuses that indicate a temporary condition."""
+_REFUSED_LOGIN_STATUSES = {401, 403, 407}
 _RETRYABLE_STEP_STATUSES = {*_RETRYABLE_STATUSES, 500}
 _EXHAUSTED_RETRIES = re.compile(r"too many (\d+) error responses")
 """urllib3 reports the last status only in this message."""
 _BUG_CLASSES = (ArithmeticError, AssertionError, AttributeError, LookupError, NameError, TypeError)
 """No application raises these to translate the network error that it handles."""
-_RETRYABLE_REGISTRY_STATUSES = {*_RETRYABLE_STATUSES, 500}
+_RETRYABLE_REGISTRY_STATUSES = {*_RETRYABLE_STATUSES, *_REFUSED_LOGIN_STATUSES, 500}
 """A schema registry also answers 500 while its own store or its leader is unavailable."""
 _RETRYABLE_GRPC_CODES = {"UNAVAILABLE", "DEADLINE_EXCEEDED"}
 """Without RESOURCE_EXHAUSTED, which is also the code for a message that is too large."""
@@ -489,7 +490,17 @@ def indicates_service_outage(error: BaseException) -> bool:
             return True
         if _has_class(error, "SchemaRegistryError"):
             return details.http_status_code in _RETRYABLE_REGISTRY_STATUSES
+    if _get_package(error) == "confluent_kafka" and _has_class(error, "OAuthTokenError"):
+        return True
     return indicates_network_error(error)
+
+
+def indicates_unusable_service(error: BaseException) -> bool:
+    """Return whether a server has failed, or has refused the client's login or TLS connection."""
+    status = _get_received_status(error)
+    if isinstance(status, int) and (status in _REFUSED_LOGIN_STATUSES or 500 <= status < 600):
+        return True
+    return isinstance(error, ssl.SSLError)
 
 
 def get_http_status(error: BaseException | type[BaseException]) -> object:

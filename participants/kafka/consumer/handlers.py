@@ -25,7 +25,7 @@ from syncpoint.coordinator.transaction.transaction import RunningTransaction, as
 
 from ...orm.direct_writes import SQLALCHEMY_SCOPE
 from ..declarations.options import async_deserializer_error
-from .failures import is_outage, is_record_failure, mark_as_from_handler
+from .failures import is_undecodable, mark_as_from_handler
 from .positions import TRANSACTION_NAME, ConsumerGroup
 from .threads import HandlerThreads
 
@@ -151,7 +151,7 @@ class HandlerRunner:
                 if not self.blocking and inspect.iscoroutine(value):
                     value = await value
             except Exception as error:
-                if not is_record_failure(error) or is_outage(error):
+                if not is_undecodable(error):
                     raise  # the record may be fine, so it must not be skipped
                 error.add_note(
                     f"Group {self._group} cannot deserialize the {field} at offset {record.offset} "
