@@ -61,6 +61,12 @@ SELECT topic, key, value, extract(epoch FROM clock_timestamp() - created_at)::fl
 _NEEDS_STANDBY = f"""
 SELECT {SYNCHRONOUS} FROM {TABLE} WHERE participant = %(intent)s AND id = 0 AND topic = %(key)s
 """
+# A backend that waits for a standby outlasts its client. It keeps this lock, so that retries wait
+# where they can be cancelled, and do not each occupy a connection until the standby is back.
+_AWAIT_STANDBY = f"""
+SELECT {EMIT_MESSAGE} IS NULL
+  FROM pg_advisory_xact_lock(hashtextextended(%(intent)s, '{TABLE}'::regclass::oid::bigint))
+"""
 DELETE_WITH_ROWS = """\
 WITH intent AS (
     DELETE FROM {table} WHERE participant = {intent} AND id = 0 AND topic = {key} RETURNING id
@@ -121,7 +127,7 @@ class IntentTable:
             with self._outbox.translate_errors():
                 found = await fetch_rows(connection, _NEEDS_STANDBY, {**self._names, "key": key})
                 if found == [(True,)]:
-                    await fetch_rows(connection, f"SELECT {EMIT_MESSAGE} IS NULL", {})
+                    await fetch_rows(connection, _AWAIT_STANDBY, self._names)
         return bool(found)
 
     async def delete(self, key: str, published_ids: Sequence[int]) -> None:

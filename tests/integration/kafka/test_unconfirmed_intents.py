@@ -6,13 +6,15 @@ import asyncio
 from contextlib import closing
 
 import pytest
+from msgspec.structs import replace
 
 from syncpoint import TransactionError
 from syncpoint.participants.kafka.relay.direct_protocol import RoundProducer
-from syncpoint.participants.kafka.relay.intents import DIRECT_LOG, intent_participant
+from syncpoint.participants.kafka.relay.intents import DIRECT_LOG, IntentTable, intent_participant
 from tests.support.participants.kafka.direct import INTENT, insert_rows, running_direct_relay
 from tests.support.participants.kafka.direct_timing import without_time_limits
 from tests.support.participants.kafka.outbox import (
+    QUICK,
     TABLE,
     Shop,
     check_exactly_once,
@@ -130,3 +132,25 @@ async def test_direct_round_is_aborted_only_after_its_intent_is_confirmed(shop, 
         await fail_over_during_round(shop, standby)
         await publish_rest(shop)
     await check_exactly_once(shop.servers, topic, [("key", 1), ("key", 2)])
+
+
+async def test_retries_leave_one_backend_waiting_for_the_standby(server, tmp_path):
+    """Such a backend outlasts its client, so a long outage could use up all connections."""
+    url = server.url()
+    insert_rows(url, "orders", [1])
+    shop = Shop(url, log=f"sqlite:///{tmp_path}/log.db", settings=replace(QUICK, timeout=1))
+    intents = IntentTable(shop.coordinator, shop.events._outbox)
+    async with shop.coordinator:
+        set_synchronous_standby(url, STANDBY)
+        write_unconfirmed_intent(url, "batch", "log")
+
+        async def is_waiting():
+            with pytest.raises(TransactionError):
+                await intents.confirm("batch")
+            return query(url, f"SELECT pid {WAITING}")
+
+        await until(is_waiting)
+        for _ in range(2):
+            assert len(await is_waiting()) == 1
+        await until(lambda: not query(url, "SELECT 1 FROM pg_locks WHERE NOT granted"))
+        set_synchronous_standby(url, "")
