@@ -137,6 +137,28 @@ async def test_writer_that_does_not_read_its_reply_does_not_block_others(
     await store.close()
 
 
+@pytest.mark.parametrize("holder_is", ["an application", "a request within its timeout"])
+async def test_lock_timeout_ends_no_other_slow_reader(
+    postgres_server: EmbeddedServer, url: str, holder_is: str
+) -> None:
+    parsed = PostgresURL.parse(url)
+    store = PostgresStore(parsed)
+    await store.open()
+    tag = "" if holder_is == "an application" else request_tag("slow", 0, 3600)
+    message = f"{tag}BEGIN; LOCK {parsed.schema}.log; SELECT repeat('a', 20000000)"
+    with closing(psycopg.connect(parsed.conninfo, autocommit=True)) as slow:
+        blocked = (
+            "SELECT 1 FROM pg_stat_activity "
+            f"WHERE wait_event = 'ClientWrite' AND pid = {slow.info.backend_pid}"
+        )
+        slow.pgconn.send_query(message.encode())
+        await until(lambda: query(postgres_server.url(), blocked))
+        with pytest.raises(LogUnavailable):
+            await store.perform(KVTransaction(then=(Put(b"key", b"value"),)), seconds=4)
+        assert query(postgres_server.url(), blocked)
+    await store.close()
+
+
 async def test_session_closes_after_its_reader_finishes(server: EmbeddedServer) -> None:
     """Freeing a libpq connection while it is being read crashes the process."""
     parsed = PostgresURL.parse(new_log(server))
