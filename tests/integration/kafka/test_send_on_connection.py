@@ -361,6 +361,51 @@ async def test_joined_record_in_rolled_back_savepoint_of_other_session_aborts(ur
     assert_stored(url, [], 0)
 
 
+@pytest.mark.parametrize("first_use", ["statement", "connection", "send"])
+@pytest.mark.parametrize("ending", ["commit", "flush"])
+async def test_earlier_session_on_connection_joins_at_any_first_use(url, first_use, ending):
+    async with open_caller("psycopg2-sync-core", url, auto_enlist="strict") as caller:
+        session = Session(caller.connection, join_transaction_mode="create_savepoint")
+        caller.connection = session
+
+        async def write():
+            if first_use == "send":
+                await caller.send("sent")
+            else:
+                (session if first_use == "statement" else session.connection()).execute(text(WRITE))
+            getattr(session, ending)()
+
+        with session:
+            session.begin()
+            if ending == "commit":
+                await caller.run_global(write)
+            else:
+                with pytest.raises(TransactionAborted, match="not committed"):
+                    await caller.run_global(write)
+            session.commit()
+    count = int(ending == "commit")
+    assert_stored(url, *((["sent"] * count, 0) if first_use == "send" else ([], count)))
+
+
+@pytest.mark.parametrize("kind", ["psycopg-async-core", "asyncpg-async-session"])
+async def test_object_of_suspended_transaction_is_refused(url, kind):
+    async with (
+        open_caller(kind, url, auto_enlist="strict") as caller,
+        caller.create_coordinator() as coordinator,
+    ):
+
+        @coordinator.transactional(propagation="requires_new")
+        async def send():
+            await caller.send("refused")
+
+        async with coordinator.transaction():
+            await caller.execute(WRITE)
+            with pytest.raises(TransactionError, match="already enlisted in another transaction"):
+                await send()
+            await caller.connection.commit()
+    assert_stored(url, [], 1)
+
+
 @pytest.mark.parametrize("kind", FEW)
 async def test_object_that_has_not_joined_is_refused(url, kind):
     async with open_caller(kind, url) as caller:
