@@ -178,6 +178,15 @@ async def test_refused_close_releases_connection_and_session_is_reusable(url, ki
     assert read_values(url) == ["sent"]
 
 
+@pytest.mark.parametrize("kind", ["psycopg2-sync-scoped", "asyncpg-async-scoped"])
+async def test_refused_remove_leaves_no_session_to_next_request(url, kind):
+    async with open_caller(kind, url) as caller:
+        caller.connection.info["tenant"] = "first"
+        with pytest.raises(TransactionError, match=DISCARDED):
+            await perform(caller, "send remove")
+        assert "tenant" not in caller.connection.info
+
+
 def test_session_reports_record_of_its_connection(engine):
     with pytest.raises(TransactionError, match=DISCARDED), Session(engine) as session:
         send(session.connection(), engine)

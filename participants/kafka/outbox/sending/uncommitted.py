@@ -15,7 +15,7 @@ from functools import wraps
 from typing import Any
 
 from sqlalchemy import Connection, NestedTransaction, Transaction
-from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.runtime.asyncio_compat import mark_coroutine_function
@@ -106,14 +106,16 @@ def _wrap_methods(is_async: bool) -> None:
         if not _wrapped:
             _wrap(Session, "close", _wrap_session_close)
             _wrap(Session, "reset", _wrap_session_close)
+            _wrap(scoped_session, "remove", _wrap_remove)
             _wrap(Connection, "close", _wrap_connection_close)
             _wrap(NestedTransaction, "commit", _wrap_release)
             _wrap(SessionTransaction, "commit", _wrap_session_commit)
         if is_async and True not in _wrapped:
-            from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
+            from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
 
             _wrap(AsyncSession, "close", _wrap_async_close)
             _wrap(AsyncSession, "reset", _wrap_async_close)
+            _wrap(async_scoped_session, "remove", _wrap_async_remove)
             _wrap(AsyncConnection, "close", _wrap_async_close)
         _wrapped.add(is_async)
 
@@ -161,6 +163,28 @@ def _wrap_async_close(method: _Method) -> _Method:
         return method(self)
 
     return mark_coroutine_function(close)
+
+
+def _wrap_remove(method: _Method) -> _Method:
+    def remove(self: scoped_session[Session]) -> None:
+        try:
+            method(self)
+        except TransactionError:
+            self.registry.clear()  # or the next request would get this session's `info` and bind
+            raise
+
+    return remove
+
+
+def _wrap_async_remove(method: _Method) -> _Method:
+    async def remove(self: Any) -> None:
+        try:
+            await method(self)
+        except TransactionError:
+            self.registry.clear()
+            raise
+
+    return remove
 
 
 def _wrap_release(method: _Method) -> _Method:
