@@ -37,7 +37,7 @@ def mask_urls(text: str, mask: str) -> str:
     def mask_word(match: re.Match[str]) -> str:
         word = match[0].rstrip(_CLOSING)
         before = text[max(match.start() - 8, 0) : match.start()]
-        is_path = word.startswith(("/", "'/")) and bool(_PATH_INTRODUCTION.search(before))
+        is_path = word.startswith(("/", "'")) and bool(_PATH_INTRODUCTION.search(before))
         return _mask_url(word, mask, is_path=is_path) + match[0][len(word) :]
 
     return _WORD.sub(mask_word, text)

@@ -32,6 +32,7 @@ TOKEN = "madeUp0Kx9Lm2Pw4RtQ8vZc3"
         (f"https://a.example/v6/{'0a1b' * 8}/latest", "https://a.example/v6/***/latest"),
         (f"https://a.example/T01/{'X' * 24}", "https://a.example/T01/***"),
         (f"with url: /hooks/{TOKEN} (Caused by", "with url: /hooks/*** (Caused by"),
+        (f"Invalid URL 'a.example/{TOKEN}': No scheme", "Invalid URL 'a.example/***': No scheme"),
         (f"with url: /{TOKEN}?k=x (Caused by", "with url: /***?k=*** (Caused by"),
         (
             "https://a.example/3f2a9c1e-5b7d-4e8f-9a0b-1c2d3e4f5a6b",
