@@ -138,7 +138,7 @@ async def test_retries_leave_one_backend_waiting_for_the_standby(server, tmp_pat
     """Such a backend outlasts its client, so a long outage could use up all connections."""
     url = server.url()
     insert_rows(url, "orders", [1])
-    shop = Shop(url, log=f"sqlite:///{tmp_path}/log.db", settings=replace(QUICK, timeout=1))
+    shop = Shop(url, log=f"sqlite:///{tmp_path}/log.db", settings=replace(QUICK, timeout=2))
     intents = IntentTable(shop.coordinator, shop.events._outbox)
     async with shop.coordinator:
         set_synchronous_standby(url, STANDBY)
