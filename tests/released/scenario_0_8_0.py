@@ -16,7 +16,7 @@ from syncpoint.participants.kafka.consumer.offsets import fetch_state
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.embedded import EmbeddedServer, find_binaries
 from tests.released.service import SQLITE_LOG, Service
-from tests.released.versions import RELEASE_0_8_0
+from tests.released.versions import RELEASE_0_8_0, is_release
 from tests.support.servers.postgres import new_database, query
 
 DUMP = "stock.dump"
@@ -59,9 +59,10 @@ class Kitchen(Service):
 
     def finish(self, version: Path) -> None:
         """Retry the dead letter, handle another ticket, and check every meal and receipt."""
-        self.run_command(
-            version, "consumers", "retry", self.group, "--all", "-y", "--reason=in stock"
-        )
+        options = ["--all", "--yes", "--reason=in stock"]
+        if not is_release(version):
+            options.append("--include-superseded")  # the cake has the key of the fish
+        self.run_command(version, "consumers", "retry", self.group, *options)
         asyncio.run(self._order("tea"))
         assert self.run(version, self.programs / "finish.py") == "done\n"
 

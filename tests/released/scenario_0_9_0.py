@@ -6,7 +6,7 @@ import signal
 from pathlib import Path
 
 from tests.released.scenario_0_8_0 import Kitchen
-from tests.released.versions import RELEASE_0_9_0
+from tests.released.versions import RELEASE_0_9_0, install_release, is_release
 
 RECORDED_PREFIX = "courier"
 """The name of the group in the recorded data, and the start of its topics' names."""
@@ -22,6 +22,20 @@ kind = "kafka"
 bootstrap_servers = "{KAFKA_SERVERS}"
 outbox = "stock"
 """
+SKIP_REQUEST = """
+import asyncio
+from courier import URL, coordinator, list_meals
+from helpers import query, wait_until
+from syncpoint.kafka import run_consumers
+
+async def main():
+    skipped = "SELECT 1 FROM syncpoint_retry_request WHERE strpos(topic, '(superseded)') > 0"
+    async with coordinator, run_consumers(coordinator):
+        await wait_until(lambda: query(URL, skipped))
+    assert list_meals() == ["soup", "cake"]
+
+asyncio.run(main())
+"""
 
 
 class Courier(Kitchen):
@@ -35,23 +49,26 @@ class Courier(Kitchen):
         program = self.programs / "leave.py"
         self.run_command(version, "schema", "--apply")
         self.run(version, program, "consume", SOLD_OUT="fish")
-        self._request_retry(version)
+        self._request_retry(install_release(RELEASE_0_9_0))  # both versions serve its requests
         self.run(version, program, "publish", point, codes=(-signal.SIGKILL,))
 
     def finish(self, version: Path) -> None:
         """Run a member and a relay, and check every meal and receipt."""
         self.run_command(version, "outbox", "create", "events")  # the upgrade adds the trigger
+        if not is_release(version):  # the cake has the key of the fish, and so supersedes it
+            self.run(version, "-c", SKIP_REQUEST)
+            self._request_retry(version, "--include-superseded")
         assert self.run(version, self.programs / "finish.py") == "done\n"
 
     def load_database(self) -> None:
         super().load_database()
         self.variables["NEW_BROKER"] = "yes"
 
-    def _request_retry(self, version: Path) -> None:
+    def _request_retry(self, version: Path, *more: str) -> None:
         # With `--app`, the command would run the handler itself.
         config = self.folder / "operator.toml"
         config.write_text(CONFIG.format(**self.variables))
-        options = "--all", "--yes", "--reason=in stock", "--config", config
+        options = "--all", "--yes", "--reason=in stock", "--config", config, *more
         command = "consumers", "retry", self.group, *options
         self.run(version, "-m", "syncpoint", *command, codes=(STILL_WAITING,))
         config.unlink()

@@ -1,4 +1,4 @@
-"""0.9.0 and the present code finish each other's direct rounds and retry requests."""
+"""0.9.0 and the present code finish each other's direct rounds, and 0.9.0's retry requests."""
 
 from __future__ import annotations
 

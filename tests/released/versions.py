@@ -70,6 +70,11 @@ def install_release(release: Path) -> Path:
     return build_once(target, lambda scratch: unpack_release(release, scratch / "release"))
 
 
+def is_release(version: Path) -> bool:
+    """Return True for an installed release, and False for the present code."""
+    return (version / DEPENDENCIES).exists()
+
+
 def unpack_data(folder: Path, release: Path = RELEASE_0_1_0, name: str = "data.tar.xz") -> Path:
     """Extract a release's data into `folder`: by default the shop, whose log is `syncpoint.db`."""
     with tarfile.open(release / name) as archive:
@@ -108,7 +113,7 @@ def environment(version: Path, programs: Path = RELEASE_0_1_0, /, **more: str) -
         programs: The recorded release whose user programs are importable.
         **more: Additional environment variables.
     """
-    pinned = [(version / DEPENDENCIES).resolve()] if (version / DEPENDENCIES).exists() else []
+    pinned = [(version / DEPENDENCIES).resolve()] if is_release(version) else []
     paths = version, programs, programs / "programs", *pinned, sysconfig.get_path("purelib")
     return {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, paths)), **more}
 
