@@ -67,18 +67,25 @@ STORED_HEARTBEAT = {
     "problems": [],
     "unreachable": None,
 }
+"""As 0.9.0 stores it."""
+ADDED_TO_HEARTBEAT = {"takes_backup": False, "followed_backups": {}}
 
 
 def test_heartbeat_in_a_file_keeps_its_bytes():
-    stored = msgspec.msgpack.encode(STORED_HEARTBEAT)
+    stored = msgspec.msgpack.encode(STORED_HEARTBEAT | ADDED_TO_HEARTBEAT)
     assert msgspec.msgpack.encode(HEARTBEAT) == stored
     assert decode_heartbeat(stored) == HEARTBEAT
 
 
+def test_heartbeat_of_0_9_0_is_read():
+    assert decode_heartbeat(msgspec.msgpack.encode(STORED_HEARTBEAT)) == HEARTBEAT
+
+
 def test_heartbeat_in_a_shared_log_keeps_its_bytes():
     last = "tally", "saga_slots_used", "working", "slot_wait", "newest_id", "count", "clock_ms"
-    first = [name for name in STORED_HEARTBEAT if name not in last]
-    stored = msgspec.msgpack.encode({name: STORED_HEARTBEAT[name] for name in (*first, *last)})
+    fields = STORED_HEARTBEAT | ADDED_TO_HEARTBEAT
+    first = [name for name in fields if name not in last]
+    stored = msgspec.msgpack.encode({name: fields[name] for name in (*first, *last)})
     assert encode_heartbeat(HEARTBEAT) == stored
     assert decode_heartbeat(stored) == HEARTBEAT
 
