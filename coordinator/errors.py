@@ -2,6 +2,7 @@
 
     TransactionError                base class; also a connection used after its transaction
     ├── TransactionAborted          definite: nothing happened and nothing will
+    │   ├── Overloaded              the process has more work than it can finish in time
     │   └── LockTimeout             the lock could not be acquired; nothing was started
     ├── LockLost                    the lock is no longer held
     ├── OutcomeUnknown              indefinite: it may still commit; query it by id
@@ -109,6 +110,26 @@ class TransactionAborted(TransactionError):
         super().__init__(reason)
         self.transaction_id = transaction_id
         self.retryable = retryable
+
+
+class Overloaded(TransactionAborted):
+    """The process has more work than it can finish in time, so it rolled this transaction back.
+
+    It is retryable, but an immediate retry adds to the load. Try another process, or wait.
+
+    `transaction_id` and `retry_after` are also attributes.
+
+    Args:
+        reason: The error message.
+        transaction_id: The transaction's id, if known.
+        retry_after: The seconds to wait before a retry.
+    """
+
+    def __init__(
+        self, reason: str, *, transaction_id: TransactionId | None = None, retry_after: float = 1.0
+    ) -> None:
+        super().__init__(reason, transaction_id=transaction_id, retryable=True)
+        self.retry_after = retry_after
 
 
 class LockTimeout(TransactionAborted):

@@ -94,6 +94,8 @@ class ConcurrencyLimiter:
         loop = asyncio.get_running_loop()
         self.clock = bind_clock(loop)
         self._call_at = loop.call_at
+        self.rejected = 0
+        """The number of transactions that were rejected because of overload."""
         self._participants = participants
         self._min_limit = limit
         self._max_slots = max(1, max_slots)

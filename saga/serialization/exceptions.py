@@ -339,6 +339,7 @@ ERROR_KINDS = {
         *("SagaTerminated", "StepFailed", "NoSuchSaga", "SagaEnded", "ResultNotRecorded"),
         *("NeverAwaited", "SessionOver", "ActionRefused", "PossibleDuplicate", "ServerError"),
         *("RequestRefused", "GroupMembershipLost", "SagaPurged", "SagaValueTooLarge"),
+        "Overloaded",
     ),
     ErrorKind.CONDITION: (
         *("CoordinatorClosed", "EventLoopBlocked", "ResourceExhausted", "OutcomeUnknown"),

@@ -17,6 +17,7 @@ from syncpoint.coordinator.errors import (
     LockLost,
     LockTimeout,
     OutcomeUnknown,
+    Overloaded,
     SagaCompensated,
     SagaEnded,
     SagaPurged,
@@ -55,6 +56,7 @@ SYNCPOINT_ERRORS = [
     SagaEnded("order-42", "has ended"),
     SagaPurged("saga order-42 was purged", saga="order-42"),
     LockLost("stock/17", "somebody else has it"),
+    Overloaded("no slot", transaction_id=ID, retry_after=2.5),
     LockTimeout("stock/17", holder=ID, since_ms=7),
 ]
 OTHER_ERRORS = [
