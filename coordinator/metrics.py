@@ -239,6 +239,7 @@ def _define_saga_metric(metric: SagaMetric) -> MetricDefinition:
 _CONTENTION = (
     (_COUNTER, "transaction_failures", "failed", "Aborts that the application did not choose"),
     (_COUNTER, "deadlocks", "deadlocks", "Transactions aborted to end a deadlock"),
+    (_COUNTER, "overload_rejections", "rejected", "Transactions rejected because of overload"),
     (_GAUGE, "stalled", "stalled", "Overdue transactions, after 10 s without a commit"),
     (_GAUGE, "gate_wait_seconds", "slot_wait", "Longest current wait for a concurrency slot"),
 )

@@ -69,6 +69,7 @@ class WorkReporter:
         # A reopened coordinator has already published its counts under another member id.
         is_unused = stats.heartbeat_counters() == CoordinatorStats().heartbeat_counters()
         self._counts_since_ms = now_ms() if is_unused else 0
+        self._rejected_before_open = stats.rejected
         self._committed_at = float("-inf")
 
     @property
@@ -121,6 +122,7 @@ class WorkReporter:
         ]
         self._stats.stalled = count_stalled(running, now - self._committed_at)
         self._stats.slot_wait = self._limiter.longest_wait
+        self._stats.rejected = self._rejected_before_open + self._limiter.rejected
         return replace(
             heartbeat,
             in_flight=in_flight,

@@ -75,8 +75,8 @@ class MemberCounters(msgspec.Struct, frozen=True):
     `committed`, `aborted` and `unknown` count the transactions that the member started, by outcome.
     `durations` and `long_durations` are a histogram of their times until all branches completed;
     see `engine.statistics.stats.split_counts`. `recovered` counts the transactions that its sweep
-    completed. `failed` and `deadlocks` are described in `CoordinatorStats`. `internal` is the
-    share of Syncpoint's own transactions in these counters, if the member reports any.
+    completed. `failed`, `deadlocks` and `rejected` are described in `CoordinatorStats`. `internal`
+    is the share of Syncpoint's own transactions in these counters, if the member reports any.
     """
 
     committed: int = 0
@@ -89,6 +89,7 @@ class MemberCounters(msgspec.Struct, frozen=True):
     failed: int = 0
     deadlocks: int = 0
     internal: MemberCounters | msgspec.UnsetType = msgspec.UNSET
+    rejected: int = 0
 
     def exclude_internal(self) -> MemberCounters:
         """Return the counters of the application's transactions."""

@@ -148,6 +148,20 @@ groups:
           runbook: docs/operations/troubleshooting.md#syncpointsaturated
           runbook_url: '{{ or $externalLabels.syncpoint_manual "http://127.0.0.1:8000" }}/operations/troubleshooting/#syncpointsaturated'
 
+      - alert: SyncpointOverloaded
+        expr: >-
+          (max(increase(syncpoint_cluster_overload_rejections_total[5m])) >= 5)
+          >= 0.01 * sum(max by (outcome) (increase(syncpoint_cluster_transactions_total[5m])))
+          or (sum(increase(syncpoint_overload_rejections_total[5m])) >= 5)
+          >= 0.01 * sum(increase(syncpoint_transactions_total[5m]))
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Overloaded processes rejected {{ $value | humanize }} transactions in 5 minutes, at least 1% of all"
+          description: More work arrives than they can finish in time, or slow transactions hold their slots.
+          runbook: docs/operations/troubleshooting.md#syncpointoverloaded
+          runbook_url: '{{ or $externalLabels.syncpoint_manual "http://127.0.0.1:8000" }}/operations/troubleshooting/#syncpointoverloaded'
+
       - alert: SyncpointAborts
         expr: >-
           (max(increase(syncpoint_cluster_transaction_failures_total[5m])) >= 5)

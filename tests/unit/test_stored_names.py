@@ -68,7 +68,11 @@ STORED_HEARTBEAT = {
     "unreachable": None,
 }
 """As 0.9.0 stores it."""
-ADDED_TO_HEARTBEAT = {"takes_backup": False, "followed_backups": {}}
+ADDED_TO_HEARTBEAT = {
+    "tally": STORED_HEARTBEAT["tally"] | {"rejected": 0},
+    "takes_backup": False,
+    "followed_backups": {},
+}
 
 
 def test_heartbeat_in_a_file_keeps_its_bytes():

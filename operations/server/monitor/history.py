@@ -25,7 +25,7 @@ from .undone import UndoneSagaTracker
 
 BUCKET_MS = 30_000
 BUCKET_COUNT = 120
-_COUNTERS = "committed", "aborted", "unknown", "recovered", "failed", "deadlocks"
+_COUNTERS = "committed", "aborted", "unknown", "recovered", "failed", "deadlocks", "rejected"
 
 
 class TimeSeries:
@@ -105,7 +105,8 @@ class TimeBucket(msgspec.Struct):
     `took` is a latency histogram whose last bucket takes everything above 10 s. `took_long` counts
     those above 20 s again, up to 30, 40, 60, 120, 300, 900 and 3,600 s, and beyond. `in_doubt` is
     the peak number of in-doubt transactions. `failed` counts the aborts that the application did
-    not choose, including the victims of `deadlocks`.
+    not choose, including the victims of `deadlocks`. `rejected` counts the transactions and the
+    calls from other services that an overloaded process did not admit.
     """
 
     at_ms: int
@@ -128,6 +129,7 @@ class TimeBucket(msgspec.Struct):
     took_long: list[int] = []
     failed: int = 0
     deadlocks: int = 0
+    rejected: int = 0
 
     def quantile(self, fraction: float) -> float | None:
         """Return the latency quantile in seconds, or None if the bucket is empty."""

@@ -156,7 +156,7 @@ class ServiceHistory:
     def add(self, heartbeat: Heartbeat, previous: MemberCounters, now_ms: int) -> None:
         """Note a live member, and its failures since the `previous` counters."""
         counters = heartbeat.counters
-        has_worked = counters.committed or counters.aborted or counters.unknown
+        has_worked = counters.committed or counters.aborted or counters.unknown or counters.rejected
         if not (has_worked or heartbeat.saga_workers or heartbeat.sweeps):
             return  # a command, or a daemon that is starting, under the application's name
         failures = _count_failures(counters) - _count_failures(previous)
@@ -170,7 +170,7 @@ class ServiceHistory:
         self._failed_ms = {key: ms for key, ms in self._failed_ms.items() if ms >= before_ms}
 
     def list_failed(self, counter: str, since_ms: int, label: str = "") -> list[str]:
-        """Return the services whose counter `failed`, `unknown`, `undeclared` or `undone` rose."""
+        """Return the services whose counter, such as `failed`, `rejected` or `undone`, rose."""
         return [
             service
             for service in self.seen_ms
@@ -187,6 +187,7 @@ def _count_failures(counters: MemberCounters) -> Counter[tuple[str, str]]:
     counters = counters.exclude_internal()
     sagas = counters.sagas or SagaCounters()
     counts = Counter({("failed", ""): counters.failed, ("unknown", ""): counters.unknown})
+    counts["rejected", ""] = counters.rejected
     counts["dropped", ""] = sagas.dropped_events
     counts.update({("undeclared", label): count for label, count in sagas.undeclared.items()})
     counts.update({("undone", label): count for label, count in sagas.undone.items()})

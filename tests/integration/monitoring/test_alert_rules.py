@@ -88,6 +88,7 @@ CAUSES = {
     "SyncpointScrapeFailed": ('up{job="syncpoint"}', "1 0x9", "1x6 0x3"),
     "SyncpointStalled": ("stalled", "3 0 3 3 0 3 3 3 3 3 3", "2x7 9 2 2"),
     "SyncpointSaturated": ("gate_wait_seconds", "5x10", "4x7 20 4 4"),
+    "SyncpointOverloaded": ("overload_rejections_total", "0+11x10", "0+9x10"),
     "SyncpointAborts": ("transaction_failures_total", "0+101x10", "0+99x10"),
     "SyncpointUnknownOutcomes": ('transactions_total{outcome="unknown"}', "0+11x10", "0+9x10"),
     "SyncpointDeadlocks": ("deadlocks_total", "0+11x10", "0+9x10"),
@@ -157,7 +158,7 @@ def test_contention_alerts_fire_once_from_daemons_and_not_for_rare_events(tmp_pa
 
     daemons = [(f"{PREFIX}_cluster", "a"), (f"{PREFIX}_cluster", "b")]
     aborted, cases = 'transactions_total{outcome="aborted"}', []
-    for name in ("Stalled", "Saturated", "Aborts", "UnknownOutcomes", "Deadlocks"):
+    for name in ("Stalled", "Saturated", "Overloaded", "Aborts", "UnknownOutcomes", "Deadlocks"):
         series, firing, quiet = CAUSES[f"Syncpoint{name}"]
         for values, alerts in ((firing, [f"Syncpoint{name}"]), (quiet, [])):
             reports = report({aborted: "0+1000x10", series: values})

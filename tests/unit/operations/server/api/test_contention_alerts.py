@@ -123,7 +123,10 @@ async def test_only_aborts_that_the_application_did_not_choose_count(place, how,
         (MemberCounters(892, 99, 9, failed=99), 0, []),
         (MemberCounters(900, 100, failed=100), 4, ["frequent aborts"]),
         (MemberCounters(990, unknown=10), 4, ["unknown outcomes"]),
-        (MemberCounters(0, 100, 100, failed=100), 6, []),
+        (MemberCounters(rejected=4), 0, []),
+        (MemberCounters(1000, rejected=9), 0, []),
+        (MemberCounters(1000, rejected=10), 4, ["overloaded"]),
+        (MemberCounters(0, 100, 100, failed=100, rejected=100), 6, []),
     ],
 )
 async def test_outcomes_must_be_frequent_and_recent(place, counters, minutes_ago, expected):
