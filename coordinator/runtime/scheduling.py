@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import heapq
+import itertools
 import logging
 import math
 import time
@@ -25,6 +27,11 @@ _T = TypeVar("_T")
 Listener = Callable[[asyncio.Future[Any]], None]
 
 OVERDUE_TOLERANCE = 0.05
+DEADLINES_PER_ITERATION = 64
+"""How many deadlines fire in one iteration of the event loop, so that other work runs between."""
+MAX_BACKLOG_ITERATIONS = 200
+"""More fire at once if they would need more iterations, or a backlog could grow without limit."""
+SORT_AHEAD_SECONDS = 1.0
 RECANCEL_SECONDS = 1.0
 """The time that a cancelled task has for its cleanup before it is cancelled again."""
 MIN_JOB_BACKOFF_SECONDS = 0.01
@@ -67,6 +74,9 @@ class DeadlineTimer:
     Almost every timeout is cancelled before it fires, and asyncio creates and compares its timers
     in Python. Here, setting or clearing a deadline is one dictionary operation.
 
+    Deadlines are sorted only when the timer fires. If there are many, those of the next
+    `SORT_AHEAD_SECONDS` are included, so that not every firing has to read them all.
+
     Use `get_deadline_timer` to get the instance of a loop.
     """
 
@@ -76,6 +86,12 @@ class DeadlineTimer:
         self._deadlines: dict[object, tuple[float, Callable[[], object]]] = {}
         self._handle: asyncio.TimerHandle | None = None
         self._fires_at = 0.0
+        self._heap: list[tuple[float, int, object]] = []
+        """Every deadline up to `_sorted_until`, with its key. Some may have been cleared since."""
+        self._sorted_until = -math.inf
+        self._sequence = itertools.count()
+        self._has_backlog = False
+        self._backlog_start = self._backlog_end = -math.inf
         self.listeners: list[Callable[[], None]] = []
         """Called whenever the timer is armed."""
 
@@ -92,12 +108,19 @@ class DeadlineTimer:
     def set(self, key: object, deadline: float, callback: Callable[[], object]) -> None:
         """Call `callback` once at `deadline`, in seconds of the loop's clock."""
         self._deadlines[key] = deadline, callback
+        if deadline <= self._sorted_until:
+            heapq.heappush(self._heap, (deadline, next(self._sequence), key))
         if self._handle is None or deadline < self._fires_at:
             self._arm(deadline)
 
     def clear(self, key: object) -> None:
         """Cancel a deadline, if it is still set. The underlying asyncio timer stays armed."""
         self._deadlines.pop(key, None)
+
+    def measure_backlog(self, since: float) -> float:
+        """Return the seconds after `since` in which the latest backlog of deadlines was firing."""
+        end = self._now() if self._has_backlog else self._backlog_end
+        return max(end - max(since, self._backlog_start), 0.0)
 
     def _arm(self, when: float) -> None:
         if self._handle is not None:
@@ -110,13 +133,56 @@ class DeadlineTimer:
     def _fire(self) -> None:
         self._handle = None
         now = self._now()
-        expired = [key for key, (deadline, _) in self._deadlines.items() if deadline <= now]
-        expired.sort(key=lambda key: self._deadlines[key][0])
-        callbacks = [self._deadlines.pop(key)[1] for key in expired]
+        if not self._heap and now >= self._sorted_until:
+            self._sort(now)
+        callbacks = self._take_expired(now)
         if self._deadlines:
-            self._arm(min(deadline for deadline, _ in self._deadlines.values()))
+            next_at = self._find_next(now)
+            self._note_backlog(now, next_at <= now)
+            self._arm(max(next_at, now))
+        else:
+            self._note_backlog(now, False)
+            self._heap.clear()
+            self._sorted_until = -math.inf
         for callback in callbacks:
             callback()
+
+    def _sort(self, now: float) -> None:
+        has_many = len(self._deadlines) > DEADLINES_PER_ITERATION
+        until = now + SORT_AHEAD_SECONDS if has_many else now
+        self._heap = [
+            (deadline, next(self._sequence), key)
+            for key, (deadline, _) in self._deadlines.items()
+            if deadline <= until
+        ]
+        heapq.heapify(self._heap)
+        self._sorted_until = until if self._heap else now
+
+    def _take_expired(self, now: float) -> list[Callable[[], object]]:
+        """Remove the deadlines that fire in this iteration, and return their callbacks."""
+        heap = self._heap
+        limit = max(DEADLINES_PER_ITERATION, len(heap) // MAX_BACKLOG_ITERATIONS)
+        callbacks: list[Callable[[], object]] = []
+        while heap and heap[0][0] <= now and len(callbacks) < limit:
+            deadline, _, key = heapq.heappop(heap)
+            if key in self._deadlines and self._deadlines[key][0] == deadline:
+                callbacks.append(self._deadlines.pop(key)[1])
+        return callbacks
+
+    def _find_next(self, now: float) -> float:
+        """Return a time that is not after the earliest deadline."""
+        if self._heap:
+            return self._heap[0][0]
+        if now < self._sorted_until:
+            return self._sorted_until
+        return min(deadline for deadline, _ in self._deadlines.values())
+
+    def _note_backlog(self, now: float, has_backlog: bool) -> None:
+        if self._has_backlog:
+            self._backlog_end = now
+        elif has_backlog:
+            self._backlog_start = now
+        self._has_backlog = has_backlog
 
 
 _timers: dict[asyncio.AbstractEventLoop, DeadlineTimer] = {}

@@ -12,7 +12,7 @@ import sys
 import traceback
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import FrameType
-from typing import Any
+from typing import Any, cast
 
 from ..errors import TransactionAborted
 from ..model import (
@@ -21,6 +21,7 @@ from ..model import (
 from ..participant import Participant, WaitReporter
 from ..runtime.frames import describe_frame, is_user_frame
 from ..runtime.loop_thread import get_blocking_location
+from ..runtime.scheduling import get_deadline_timer
 
 DIAGNOSIS_TIMEOUT = 0.5
 """The longest that the diagnosis may delay the caller's timeout error, in seconds."""
@@ -93,7 +94,8 @@ async def collect_waits(
     participants: Iterable[Participant], transaction: TransactionId
 ) -> Sequence[str]:
     """Return one sentence for each thing that the transaction waits for, without parameters."""
-    reporters = [p for p in participants if isinstance(p, WaitReporter)]
+    # `isinstance` with a protocol would take a tenth of the CPU time of a timeout.
+    reporters = [cast(WaitReporter, p) for p in participants if getattr(p, "waits_of", None)]
     queries = [reporter.waits_of(transaction, DIAGNOSIS_TIMEOUT) for reporter in reporters]
     results = await asyncio.gather(*queries, return_exceptions=True)
     return [wait for result in results if not isinstance(result, BaseException) for wait in result]
@@ -106,6 +108,10 @@ def describe_blocked_loop(deadline: float) -> Sequence[str]:
     if late_by < BLOCKED_LOOP_SECONDS:
         return ()
     location = get_blocking_location(loop, deadline)
+    if not location:  # other timeouts may have been handled first, while the loop kept running
+        late_by -= get_deadline_timer(loop).measure_backlog(deadline)
+        if late_by < BLOCKED_LOOP_SECONDS:
+            return ()
     where = f" in {location}" if location else ""
     return (
         f"the event loop was blocked{where}, for at least {late_by:.1f} s. Call what blocks it "
