@@ -15,11 +15,14 @@ from tests.faults.torture.soak.checker import (
     BOUNDS,
     MAX_SAMPLES,
     MAX_WARNINGS,
+    MIN_SURGE_COMMITS,
+    SURGE_PERIOD,
     Clone,
     ProviderCall,
     Resumption,
     Round,
     Series,
+    Surge,
     Work,
     check_data,
     check_fault,
@@ -181,6 +184,31 @@ def test_checker_detects_planted_bug_in_clone(bug: str) -> None:
     evidence = replace(correct_round(), calls=calls, clone=clone)
     assert violated(evidence) == []
     PLANTED_IN_CLONE[bug](clone)
+    assert violated(evidence) == [bug.partition(":")[0]]
+
+
+PLANTED_IN_SURGE: dict[str, Callable[[Round], object]] = {
+    "I16: too few commits at first": lambda run: run.surge.commits.remove(0.0),
+    "I16: too few commits later": lambda run: run.surge.commits.remove(SURGE_PERIOD),
+    "evidence: nothing is rejected": lambda run: run.surge.failures.pop(),
+    "evidence: no period is checked": lambda run: run.surge.periods.clear(),
+    "once: a rejected transfer commits": lambda run: run.effects.append(("surge/4-no", "debit")),
+    "lost: half a transfer": lambda run: run.effects.remove(("surge/4-0", "credit")),
+}
+
+
+@pytest.mark.parametrize("bug", PLANTED_IN_SURGE)
+def test_checker_detects_planted_bug_in_surge(bug: str) -> None:
+    evidence = replace(correct_round(), surge=Surge(periods=[0.0, SURGE_PERIOD]))
+    for start in evidence.surge.periods:
+        evidence.note_surge_response(Response(f"surge/{start:g}-no", "Overloaded"), start)
+        for number in range(MIN_SURGE_COMMITS):
+            name = f"surge/{start:g}-{number}"
+            evidence.note_surge_response(Response(name), start)
+            evidence.work[name].note_rows([True, True], start)
+            evidence.effects += [(name, effect) for effect in EFFECTS["surge"]]
+    assert violated(evidence) == []
+    PLANTED_IN_SURGE[bug](evidence)
     assert violated(evidence) == [bug.partition(":")[0]]
 
 

@@ -18,6 +18,7 @@ from tests.faults.torture.soak.model import (
     PAYMENT_LIMIT,
     POOL_SIZE,
     ROUTES,
+    SURGE_CAPACITY,
     Call,
     Response,
     kind_of,
@@ -39,6 +40,9 @@ REPEATED_KINDS = ("invoice", "schedule")
 """The kinds of work that both production and its clone must pay for."""
 MAX_WARNINGS = 10
 """The warnings that a healthy service may log in a scenario."""
+SURGE_PERIOD = 4.0
+MIN_SURGE_COMMITS = round(0.4 * SURGE_CAPACITY * SURGE_PERIOD)
+"""The commits in each period of a surge. The steady workload shares the slots and the CPU."""
 MIN_SAMPLES = 9
 MAX_SAMPLES = 600
 
@@ -161,6 +165,24 @@ class Resumption(msgspec.Struct):
     error: str = ""
 
 
+class Surge(msgspec.Struct):
+    """The times of the responses to a surge, whose clients do not repeat a request."""
+
+    requests: int = 0
+    commits: list[float] = []
+    failures: list[float] = []
+    periods: list[float] = []
+    """The start of each period in which the process must keep committing."""
+
+    def __str__(self) -> str:
+        commits = ", ".join(map(str, self.count_per_period(self.commits)))
+        failures = ", ".join(map(str, self.count_per_period(self.failures)))
+        return f"surge, per {SURGE_PERIOD:g} s: {commits} commits; {failures} failures"
+
+    def count_per_period(self, times: Sequence[float]) -> list[int]:
+        return [sum(0 <= time - start < SURGE_PERIOD for time in times) for start in self.periods]
+
+
 class Round(msgspec.Struct):
     """The evidence of one scenario."""
 
@@ -193,6 +215,15 @@ class Round(msgspec.Struct):
     """The rows just before the end of such a fault."""
     resumption: Resumption | None = None
     contention: Contention | None = None
+    surge: Surge | None = None
+
+    def note_surge_response(self, response: Response, now: float) -> None:
+        """Record a response. A failed request is not listed as work, so it may have no row."""
+        assert self.surge is not None
+        (self.surge.failures if response.error else self.surge.commits).append(now)
+        if response.is_in_doubt or not response.error:
+            self.work[response.work] = Work(now, BOUNDS["surge"], awaits_response=True)
+            self.note_response(response)
 
     def note_response(self, response: Response) -> None:
         work = self.work[response.work]
@@ -227,11 +258,25 @@ def check_fault(evidence: Round, steady_kinds: Collection[str], now: float) -> I
     yield from check_usage(evidence.usage)
     if evidence.contention is not None:
         yield from map(Violation._make, check_contention(evidence.contention))
+    if evidence.surge is not None:
+        yield from _check_surge(evidence.surge)
     for kind in sorted(set(steady_kinds) - set(map(kind_of, evidence.work))):
         yield Violation("evidence", f"no work of kind {kind} ran")
     for name, work in evidence.work.items():
         if kind_of(name) == "click" and work.is_affected and work.finished is not None:
             yield Violation("evidence", f"{name} arrived, so its topic was not unwritable")
+
+
+def _check_surge(surge: Surge) -> Iterator[Violation]:
+    if not surge.periods:
+        yield Violation("evidence", "the surge has no period to check")
+    counts = map(surge.count_per_period, (surge.commits, surge.failures))
+    for number, (commits, failures) in enumerate(zip(*counts, strict=True), 1):
+        if commits < MIN_SURGE_COMMITS:
+            detail = f"{commits} commits in period {number} of the surge"
+            yield Violation("I16", f"{detail} (bound {MIN_SURGE_COMMITS})")
+        elif not failures:
+            yield Violation("evidence", f"the process was not overloaded in period {number}")
 
 
 def check_usage(usage: Usage) -> Iterator[Violation]:

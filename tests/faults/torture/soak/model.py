@@ -16,6 +16,10 @@ PAYMENT_LIMIT = 3
 SAGA_THREADS = 2
 SCHEDULE_INTERVAL = 2
 KEY_RETENTION = 90.0
+SURGE_TIMEOUT = 2.0
+SURGE_STATEMENT_SECONDS = 0.2
+SURGE_CAPACITY = POOL_SIZE / (len(DATABASES) * SURGE_STATEMENT_SECONDS)
+"""The transfers of a surge that a process could commit per second, if it had no other work."""
 SETTINGS = {
     "timeout": 6,
     "max_timeout": 6,
@@ -107,6 +111,7 @@ EFFECTS = {
     "crashed-transfer": ("debit", "credit"),
     "crashed-saga": ("booked",),
     "held-transfer": ("debit", "credit"),
+    "surge": ("debit", "credit"),
     "invoice": ("booked",),
     "approval": (),
     "delayed-saga": ("booked",),

@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
-import subprocess
-import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from tests.faults.torture.slots import ROOT
 from tests.faults.torture.soak.checker import Resumption
 from tests.faults.torture.soak.environment import SoakEnvironment
-from tests.faults.torture.soak.model import MIGRATION, SETTINGS
+from tests.faults.torture.soak.model import MIGRATION
+from tests.faults.torture.soak.operator_commands import run_command
 from tests.faults.torture.soak.overview import Expectation
-from tests.support.waiting import PATIENCE, until
+from tests.support.waiting import until
 
 HELD_ORDERS = 5
 PARKED_ORDERS = Expectation(["needs a person: .*parked"], lingering=["frequent aborts"])
@@ -60,25 +57,8 @@ async def _record_held_effects(stage: SoakEnvironment) -> None:
 
 
 def _resume_sagas(stage: SoakEnvironment, error: str) -> Resumption:
-    """Run the command as an operator who has only the log and the payload keys."""
-    lines = [
-        'cluster = "shop"',
-        f'log = "{stage.log_url}"',
-        *stage.write_operator_codec(),
-        "[settings]",
-    ]
-    lines += [f"{name} = {value}" for name, value in SETTINGS.items()]
-    (stage.folder / "syncpoint.toml").write_text("\n".join(lines))
-    options = ["--error", error, "--reason", "migrated", "--json", "--yes"]
-    command = ["syncpoint", "sagas", "resume", *options]
-    result = subprocess.run(
-        [sys.executable, "-m", *command, "--config", "syncpoint.toml"],
-        cwd=stage.folder,
-        env={**os.environ, "PYTHONPATH": str(ROOT)},
-        capture_output=True,
-        text=True,
-        timeout=PATIENCE,
-    )
+    options = ["--error", error, "--reason", "migrated", "--yes"]
+    result = run_command(stage, "sagas", "resume", *options)
     if result.returncode:
         output = " ".join((result.stdout + result.stderr).split())
         return Resumption(error=f"exit code {result.returncode}: {output}")

@@ -100,7 +100,9 @@ class Operator:
 
     def back_up(self) -> None:
         urls = {name: database.url for name, database in self._stage.databases.items()}
-        self._run_syncpoint(urls, "backup", "dump", "backup", "--retired", REPORTS)
+        self._run_syncpoint(
+            self._stage.log_url, urls, "backup", "dump", "backup", "--retired", REPORTS
+        )
 
     def restore(self, server: EmbeddedServer) -> dict[str, str]:
         """Restore the backup under new names, and return the owner's URLs."""
@@ -112,11 +114,12 @@ class Operator:
             query(admin_url, "CREATE EXTENSION pageinspect")  # the dump has it, and its comment
             urls[name] = admin_url.replace("//postgres:", f"//{OWNER}:")
             self._run("pg_restore", *RESTORE_OPTIONS, "-d", urls[name], f"backup/{name}.dump")
-        self._run_syncpoint(urls, "log", "restored", "--manifest", "backup/manifest.json")
+        options = ["--manifest", "backup/manifest.json"]
+        self._run_syncpoint(urls[ACCOUNTS], urls, "log", "restored", *options)
         return urls
 
-    def _run_syncpoint(self, urls: Mapping[str, str], *arguments: str) -> None:
-        lines = ['cluster = "shop"', f'log = "{urls[ACCOUNTS]}"', "[settings]"]
+    def _run_syncpoint(self, log: str, urls: Mapping[str, str], *arguments: str) -> None:
+        lines = ['cluster = "shop"', f'log = "{log}"', "[settings]"]
         lines += [f"{name} = {value}" for name, value in SETTINGS.items()]
         for name, url in urls.items():
             lines += [f"[participants.{name}]", 'kind = "postgresql"', f'url = "{url}"']

@@ -34,6 +34,7 @@ from tests.faults.torture.soak.model import (
     encode_message,
     kind_of,
 )
+from tests.support.servers.replicas import restart_as_standby
 
 REPORTS = "reports"
 OLDEST = 5
@@ -94,6 +95,8 @@ class ServiceSlot(SoakSlot):
     def _receive(self, message: Message) -> None:
         evidence = self._stage.round
         match message:
+            case Response(work=work) if kind_of(work) == "surge":
+                evidence.note_surge_response(message, time.monotonic())
             case Response(work=work) if work in evidence.work:
                 evidence.note_response(message)
             case Call():
@@ -140,6 +143,10 @@ class SingleEnvironment(SoakEnvironment):
         self.minor_broker = self.brokers.each[-1]
         self.key_version = 1
         self.is_reordered = False
+
+    @property
+    def log_url(self) -> str:
+        return super().log_url if self.etcd else f"{super().log_url}?failover=lossless"
 
     @property
     def permanent(self) -> list[ServiceSlot]:
@@ -190,6 +197,17 @@ class SingleEnvironment(SoakEnvironment):
             yield
             await asyncio.to_thread(server.start)
             self._sessions[ACCOUNTS] = await self.databases[ACCOUNTS].session()
+
+    @asynccontextmanager
+    async def log_on_standby(self) -> AsyncIterator[None]:
+        """Restart the server of a PostgreSQL log as a standby, and promote it afterwards."""
+        self.round.has_log_outage = True
+        async with self.outage_lock:
+            await self._sessions[ACCOUNTS].close()
+            await asyncio.to_thread(restart_as_standby, self.databases[ACCOUNTS].server)
+            self._sessions[ACCOUNTS] = await self.databases[ACCOUNTS].session()
+            yield
+            assert await self.query("SELECT pg_promote()") == [(True,)]
 
     async def collect_data(self) -> None:
         await super().collect_data()

@@ -32,6 +32,7 @@ from tests.faults.torture.soak.single.environment import (
     REPORTS,
     SingleEnvironment,
 )
+from tests.faults.torture.soak.single.surge import fail_over_in_surge, send_surge
 from tests.faults.torture.soak.single.workload import SingleWorkload
 from tests.faults.torture.soak.workload import CYCLE_SECONDS
 from tests.support.waiting import PATIENCE, until
@@ -395,6 +396,12 @@ READ_ONLY_ACCOUNTS = Expectation(
 RESUMED_HOLDER = Expectation(effects=["commits stalled"])
 """Its first heartbeat may count the overdue transactions that it has not aborted yet."""
 HELD_COMMIT = Expectation(effects=[IN_DOUBT])
+SURGE = Expectation(["overloaded: .*rejected"], lingering=["overloaded", "frequent aborts"])
+SURGE_WITH_FAILOVER = Expectation(
+    SURGE.causes,
+    effects=[*LOG_OUTAGE.effects, *READ_ONLY_ACCOUNTS.effects],
+    lingering=[*SURGE.lingering, *LOG_OUTAGE.lingering],
+)
 RETRIED_STEPS = dict.fromkeys(("purchase", "saga", "limit", "schedule"), RETRY_BOUND)
 
 SCENARIOS = {
@@ -441,4 +448,11 @@ SCENARIOS = {
     ),
     "bad-deploy": Scenario(event=migrate_late, overview=PARKED_ORDERS),
     "clone": Scenario(event=restore_and_clone, logs=["postgresql"], overview=HELD_COMMIT),
+    "surge": Scenario(event=send_surge, overview=SURGE),
+    "surge-failover": Scenario(
+        event=fail_over_in_surge,
+        bounds=RETRIED_STEPS,
+        logs=["postgresql"],
+        overview=SURGE_WITH_FAILOVER,
+    ),
 }

@@ -37,6 +37,8 @@ from tests.faults.torture.soak.model import (
     PR_SET_PDEATHSIG,
     SCHEDULE_INTERVAL,
     SETTINGS,
+    SURGE_STATEMENT_SECONDS,
+    SURGE_TIMEOUT,
     TOPIC,
     Call,
     Configure,
@@ -149,6 +151,14 @@ async def transfer(work: str) -> None:
 @coordinator.transactional(idempotency_key=lambda work: work, record_result=True)
 async def transfer_once(work: str) -> None:
     await transfer(work)
+
+
+@coordinator.transactional(timeout=SURGE_TIMEOUT, attempts=3)
+async def transfer_slowly(work: str) -> None:
+    for database, name in (accounts, "debit"), (ledger, "credit"):
+        await write_effect(database, work, name)
+        connection = await database.connection()
+        await connection.execute("SELECT pg_sleep(%s)", (SURGE_STATEMENT_SECONDS,))
 
 
 async def increment(work: str) -> None:
@@ -294,6 +304,7 @@ HANDLERS: dict[str, Callable[[str], Awaitable[object]]] = {
     "crashed-transfer": transfer,
     "crashed-saga": lambda work: order.with_id(work).start(work),
     "held-transfer": transfer,
+    "surge": transfer_slowly,
     "invoice": lambda work: invoice.with_id(work).start(work),
     "approval": lambda work: sagas.send(work, "approved", True),
     "delayed-saga": lambda work: order.with_id(work).at(SAGA_DELAY).enqueue(work),
@@ -303,11 +314,11 @@ HANDLERS: dict[str, Callable[[str], Awaitable[object]]] = {
     "hold": contention.hold,
     "sweep": lambda _: coordinator.recover(),
 }
-NOT_IDEMPOTENT = (transfer, increment, publish)
+NOT_IDEMPOTENT = (transfer, transfer_slowly, increment, publish)
 
 
 async def respond(request: Request) -> None:
-    """Run a request, and retry it for as long as that is safe."""
+    """Run a request, and retry it for as long as that is safe, unless it is part of a surge."""
     handler = HANDLERS[request.kind]
     while True:
         try:
@@ -315,7 +326,7 @@ async def respond(request: Request) -> None:
         except (TransactionError, psycopg.OperationalError, ReadOnlySqlTransaction) as error:
             is_in_doubt = isinstance(error, OutcomeUnknown | LockLost) and handler in NOT_IDEMPOTENT
             channel.send(Response(request.work, repr(error), is_in_doubt))
-            if is_in_doubt:
+            if is_in_doubt or request.kind == "surge":
                 return
             await pace(RETRY_DELAY)
         else:
