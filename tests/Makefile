@@ -3,7 +3,8 @@
 .PHONY: help-all servers chromium constraints test-latest test-oldest stalls pythons demo-cluster \
 	demo-services log-speed log-scale cluster-scale exhaustive simulate ballots crash torture partitions \
 	sleeping-sagas waiting-orders order-latency consumer-rate consumer-lag queue-speed torture-sagas torture-workers \
-	relay-cost torture-schedules torture-consumers torture-lras soak tck powercuts leaks docs-serve job-cost send-cost whole-path programs
+	relay-cost torture-schedules torture-consumers torture-lras soak tck powercuts leaks docs-serve job-cost send-cost whole-path programs \
+	overload
 
 help-all:
 	@$(LIST_TARGETS) $(MAKEFILE_LIST)
@@ -127,6 +128,9 @@ whole-path: setup  ## CODE='polling direct' LOADS=steady BATCH=100: compare the 
 queue-speed: setup  ## SAGAS=1000: compare enqueued sagas with DBOS's queues; LOCKED=50,5000 or LIMITED=1000,10000: backlogs behind one lock or limit key; AHEAD=10000: priority behind a backlog
 	@$(BIN)/python -m benchmarks.queue_speed --sagas $(or $(SAGAS),1000) $(if $(LOCKED),--locked $(LOCKED)) \
 		$(if $(LIMITED),--limited $(LIMITED)) $(if $(AHEAD),--ahead $(AHEAD))
+
+overload: setup  ## CASES='async threads-retries' RELEASE=0.9.0: measure commits and rejections while requests arrive at a set rate, beyond the capacity or through a stall
+	@$(BIN)/python -m benchmarks.overload $(if $(CASES),--cases $(CASES)) $(if $(RELEASE),--release $(RELEASE))
 
 exhaustive: setup  ## model-check the protocol core with larger bounds
 	@$(BIN)/python -m tests.models.exhaustive
