@@ -17,7 +17,7 @@ from collections.abc import Callable, Set
 from weakref import WeakKeyDictionary
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
-from syncpoint.coordinator.model import Branch, BranchId, LogId, Vote, VoteKind, Xid
+from syncpoint.coordinator.model import Branch, BranchId, LogId, TransactionId, Vote, VoteKind, Xid
 from syncpoint.coordinator.participant import Participant, ParticipantBinding, SendRequest
 from syncpoint.coordinator.runtime.log_setup import log_branch
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
@@ -82,6 +82,8 @@ class KafkaResourceManager:
         self.id_pool = TransactionalIdPool(participant.name, cluster, binding)
         self.completer = KafkaBranchCompleter(participant.name, cluster, self.id_pool)
         self.open_branches: dict[BranchId, KafkaBranch] = {}
+        self._by_transaction: dict[TransactionId, set[BranchId]] = {}
+        """The keys of `open_branches`. In a called service, a transaction may have several."""
         self._participant = participant
         self._mode = mode
         self._max_timeout_ms: int | None = None
@@ -190,7 +192,12 @@ class KafkaResourceManager:
         deadline = transaction.waits_end
         producer = BranchProducer(self.cluster, xid, timeout_ms, self.options, deadline, take_id)
         self.open_branches[xid.branch] = KafkaBranch(name, xid, producer)
+        self._by_transaction.setdefault(xid.transaction, set()).add(xid.branch)
         return xid.branch
+
+    def find_branches(self, transaction: TransactionId) -> list[KafkaBranch]:
+        """Return the open branches of a transaction."""
+        return [self.open_branches[each] for each in self._by_transaction.get(transaction, ())]
 
     # Completion.
 
@@ -208,7 +215,12 @@ class KafkaResourceManager:
 
     def drop(self, open_branch: KafkaBranch) -> None:
         """Stop tracking an open branch."""
-        self.open_branches.pop(open_branch.xid.branch, None)
+        xid = open_branch.xid
+        if self.open_branches.pop(xid.branch, None) is not None:
+            remaining = self._by_transaction[xid.transaction]
+            remaining.remove(xid.branch)
+            if not remaining:
+                del self._by_transaction[xid.transaction]
         if open_branch.producer.has_failing_partition:
             # The id cannot begin a transaction until that partition has accepted the abort marker.
             self.id_pool.disown(open_branch.xid.branch)
