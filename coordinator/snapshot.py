@@ -175,8 +175,8 @@ class Snapshotter:
         `action` runs after step 4 of every attempt. Only its last run is validated.
 
         Raises:
-            SnapshotUnavailable: No attempt succeeded within `timeout` seconds, or the databases
-                are too far away for an `action`.
+            SnapshotUnavailable: No attempt that began within `timeout` seconds succeeded, or the
+                databases are too far away for an `action`.
         """
         request = _Request(openers, action)
         backoff = Backoff(0.01, 1.0)
@@ -188,6 +188,8 @@ class Snapshotter:
                     await backoff.sleep()
         except BaseException as error:
             progress = request.pause.progress if request.pause else request.progress
+            if isinstance(error, TimeoutError) and await self._succeeds_late(request):
+                return request.readers
             await asyncio.shield(self._abandon(request))
             if isinstance(error, TimeoutError):
                 raise SnapshotUnavailable(
@@ -244,6 +246,22 @@ class Snapshotter:
             await self._list_prepared(list(readers.items()))
             samples.append(self._loop.time() - started)
         return min(samples)
+
+    async def _succeeds_late(self, request: _Request) -> bool:
+        """Wait for the attempt that was running at the timeout, and return whether it succeeded.
+
+        Under overload, every request gets its connections just before its timeout. None would
+        succeed if these attempts were discarded.
+        """
+        pause = request.pause
+        if pause is None or not pause.has_begun:
+            return False
+        try:
+            await asyncio.wait([pause.task])
+        except asyncio.CancelledError:
+            await asyncio.shield(self._abandon(request))
+            raise
+        return not (self._is_closed or pause.task.cancelled() or pause.task.exception())
 
     async def _abandon(self, request: _Request) -> None:
         """Close a request's readers, once no attempt uses them."""
