@@ -14,7 +14,15 @@ from syncpoint.coordinator.transaction.context import get_current, reset_current
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
 from syncpoint.coordinator.transaction.tasks import release_context
 
-from .handler import MAX_RESPONSE_BYTES, RESPONSE_TOO_LONG, CallHandler, CallRejected
+from .handler import (
+    MAX_RESPONSE_BYTES,
+    RESPONSE_TOO_LONG,
+    CallHandler,
+    CallRejected,
+    Headers,
+    describe_failure,
+    list_added_headers,
+)
 from .messages import (
     CALL_HEADER,
     FENCE_HEADER,
@@ -101,7 +109,9 @@ class TransactionMiddleware:
         except BaseException as error:
             if not response.is_released:
                 await response.fail(error)
-            raise
+            # The server would log a traceback and close the connection, which adds to the load.
+            if error is not transaction.overload:
+                raise
         finally:
             reset_current(token)
 
@@ -169,7 +179,8 @@ class _BufferedASGIResponse:
         headers = list(self._start.get("headers", ()))
         relayed = (value.decode("latin-1") for name, value in headers if name.lower() == _VOTES)
         status = self._handler.choose_status(self._transaction, status, votes, relayed)
-        headers.append((_VOTES, votes.encode()))
+        names = (name.decode("latin-1") for name, _ in headers)
+        headers += _encode_headers(list_added_headers(self._transaction, votes, names))
         await self._send({**self._start, "status": status, "headers": headers})
         await self._send({"type": "http.response.body", "body": b"".join(self._body)})
 
@@ -188,7 +199,7 @@ class _BufferedASGIResponse:
         return None
 
     async def fail(self, error: BaseException) -> None:
-        """Roll back and respond with 500 and a no vote, which the framework's error page lacks."""
+        """Roll back and respond with an error and a no vote, which the framework's page lacks."""
         if self._is_ended:
             return  # cancelled during prepare; without votes the caller cannot commit
         late = asyncio.get_running_loop().time() >= self._transaction.deadline
@@ -215,11 +226,9 @@ class _BufferedASGIResponse:
         return votes
 
     async def _send_failure(self, votes: str) -> None:
-        headers = [
-            (b"content-type", b"application/json"),
-            (_VOTES, votes.encode()),
-        ]
-        await _send_response(self._send, 500, headers, b'{"error": "internal error"}')
+        status, added, reason = describe_failure(self._transaction, votes)
+        headers = [(b"content-type", b"application/json"), *_encode_headers(added)]
+        await _send_response(self._send, status, headers, json.dumps({"error": reason}).encode())
 
 
 def _is_interruption(status: int, error: BaseException | None) -> bool:
@@ -235,6 +244,10 @@ def _get_header(scope: Any, name: bytes) -> str | None:
     values = (value for key, value in scope["headers"] if key.lower() == name)
     value: bytes | None = next(values, None)
     return None if value is None else value.decode("latin-1")
+
+
+def _encode_headers(headers: Headers) -> list[tuple[bytes, bytes]]:
+    return [(name.lower().encode(), value.encode()) for name, value in headers]
 
 
 async def _send_rejection(send: Send, rejected: CallRejected) -> None:

@@ -27,6 +27,7 @@ from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.errors import (
     ConfigurationError,
     LogUnavailable,
+    Overloaded,
     TransactionAborted,
     one_line,
 )
@@ -42,6 +43,7 @@ from syncpoint.coordinator.model import (
 from syncpoint.coordinator.participant import Participant
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.coordinator.runtime.log_setup import emit, get_sqlstate, log_transaction
+from syncpoint.coordinator.runtime.retry_after import build_retry_headers
 from syncpoint.coordinator.runtime.scheduling import system_ms
 from syncpoint.coordinator.runtime.temporary_errors import walk_causes
 from syncpoint.coordinator.transaction import tasks
@@ -50,6 +52,7 @@ from syncpoint.coordinator.transaction.remote import CalleeTransaction, CalleeVo
 
 from .messages import (
     FENCE_HEADER,
+    VOTES_HEADER,
     CallMessage,
     InvalidMessage,
     InvalidSignature,
@@ -65,6 +68,7 @@ from .messages import (
 _K = TypeVar("_K")
 _V = TypeVar("_V")
 
+Headers = list[tuple[str, str]]
 
 logger = logging.getLogger("syncpoint.http")
 
@@ -189,8 +193,11 @@ class CallHandler:
         """Return the status to send. `relayed` has the votes headers of the endpoint's response.
 
         A forwarded call that has written responds with 500, because a plain client discards its
-        votes. If the forwarding service does relay them, it restores the status.
+        votes. If the forwarding service does relay them, it restores the status. An overloaded
+        service responds with 503 instead of a framework's 500.
         """
+        if transaction.overload is not None and status == 500:
+            return 503
         if transaction.is_forwarded:
             if self._signer.verify(votes, VotesMessage).status:
                 return _reject(500, FORWARDED_CALL).status
@@ -218,9 +225,13 @@ class CallHandler:
 
     async def _end(self, call: str, status: int, error: BaseException | None) -> str:
         transaction_id, transaction = self._running[call]
+        # Also without branches, since only a refusal keeps the caller from retrying at once.
+        overload = await _find_overload(transaction, status, error)
+        error = overload or error
         if error is None and status >= 400 and transaction.has_branches:
             error = TransactionAborted(f"the service answered {status} after it had begun to work")
         unknown = await transaction.calls.check_outside_work()
+        transaction.overload = overload if unknown is None else None
         is_temporary = unknown is None and await _is_temporary_response(transaction, status)
         error = unknown or transaction.abort_cause or error
         if error is not None:
@@ -259,6 +270,8 @@ class CallHandler:
         unchanged = transaction.tables.unchanged_branches
         if votes.branches and all(branch.id in unchanged for branch in votes.branches):
             message = msgspec.structs.replace(message, unchanged=True)
+        if transaction.overload is not None:
+            message = msgspec.structs.replace(message, retry_after=transaction.overload.retry_after)
         if transaction.is_forwarded and votes.branches:
             message = msgspec.structs.replace(message, status=status)
         return self._signer.sign(message)
@@ -357,6 +370,21 @@ class ExpiringMap(Generic[_K, _V]):
         return key in self._entries
 
 
+def describe_failure(transaction: CalleeTransaction, votes: str) -> tuple[int, Headers, str]:
+    """Return the status, headers and reason of the response to a call that has raised."""
+    if transaction.overload is None:
+        return 500, [(VOTES_HEADER, votes)], "internal error"
+    return 503, list_added_headers(transaction, votes, ()), "the service is overloaded"
+
+
+def list_added_headers(transaction: CalleeTransaction, votes: str, names: Iterable[str]) -> Headers:
+    """Return the headers to add to the response of an endpoint, which has set those in `names`."""
+    headers = [(VOTES_HEADER, votes)]
+    if transaction.overload is not None and "retry-after" not in map(str.lower, names):
+        headers += build_retry_headers(transaction.overload).items()
+    return headers
+
+
 def _reject(status: int, reason: str) -> CallRejected:
     """Log a rejected call, which points to an untrusted caller or a misconfigured service."""
     emit(logger, logging.WARNING, "call-refused", "a call was refused: {reason}", reason=reason)
@@ -386,6 +414,17 @@ async def _is_temporary_response(transaction: CalleeTransaction, status: int) ->
     if error is None or status < 500 or transaction.abort_cause is not None:
         return False
     return await transaction.is_retryable(error)
+
+
+async def _find_overload(
+    transaction: CalleeTransaction, status: int, error: BaseException | None
+) -> Overloaded | None:
+    """Return the rejection that has made the call fail, unless a retry would not help."""
+    handled = transaction.handled_error if status >= 400 else None
+    if (failure := transaction.abort_cause or error or handled) is None:
+        return None
+    overload = next((each for each in walk_causes(failure) if isinstance(each, Overloaded)), None)
+    return overload if overload is not None and await transaction.is_retryable(failure) else None
 
 
 def _is_lock_timeout(error: BaseException) -> bool:

@@ -119,6 +119,8 @@ class VotesMessage(msgspec.Struct, frozen=True, omit_defaults=True):
     """The call's tables; see `stale_reads`. Release 0.9.0 neither sends nor compares them."""
     unchanged: bool = False
     """True if the branches have no writes, at most row locks, so no savepoint must undo them."""
+    retry_after: float | None = None
+    """Set if the refusal is for overload. Release 0.9.0 ignores it, and sees only `retryable`."""
 
 
 class SecondPhaseRequest(msgspec.Struct, frozen=True, omit_defaults=True):

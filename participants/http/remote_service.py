@@ -25,7 +25,12 @@ from urllib.parse import quote, unquote, urlsplit
 import certifi
 import httpcore
 
-from syncpoint.coordinator.errors import OutcomeUnknown, TransactionAborted, TransactionError
+from syncpoint.coordinator.errors import (
+    OutcomeUnknown,
+    Overloaded,
+    TransactionAborted,
+    TransactionError,
+)
 from syncpoint.coordinator.model import FINISHED, Branch, BranchOutcome, BranchOutcomeKind
 from syncpoint.coordinator.participant import BranchActivity
 from syncpoint.coordinator.runtime.temporary_errors import FaultKind, record_fault
@@ -188,9 +193,9 @@ class RemoteService:
         """Add a response's votes to the transaction, or doom the transaction with the reason.
 
         Raises `TransactionError` if the commit or rollback started before the response arrived,
-        `OutcomeUnknown` if the service may have worked outside the transaction, and
-        `TransactionAborted` if the service aborted it to end a deadlock, or a call has read a table
-        that an earlier one wrote.
+        `OutcomeUnknown` if the service may have worked outside the transaction, `Overloaded` if it
+        has rejected the call, and `TransactionAborted` if the service aborted it to end a deadlock,
+        or a call has read a table that an earlier one wrote.
         """
         self._pending_calls.pop(call.call, None)
         may_be_outside = (
@@ -226,6 +231,12 @@ class RemoteService:
                 )
             # First, because the missed write may have caused the refusal.
             reject_stale_read(transaction, call.call, votes.reads, votes.writes)
+            if votes.retry_after is not None:
+                # Raised here, since the client's error for status 503 would be retried at once.
+                seconds = votes.retry_after
+                overload = Overloaded(reason, transaction_id=self._id, retry_after=seconds)
+                transaction.doom(overload)
+                raise transaction.abort_cause or overload
             cause = TransactionAborted(reason, transaction_id=self._id, retryable=votes.retryable)
             transaction.doom(cause)
             if votes.outside:

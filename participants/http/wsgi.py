@@ -20,6 +20,9 @@ from .handler import (
     RESPONSE_TOO_LONG,
     CallHandler,
     CallRejected,
+    Headers,
+    describe_failure,
+    list_added_headers,
     reject_for_log_outage,
 )
 from .messages import (
@@ -33,7 +36,6 @@ from .messages import (
 
 _T = TypeVar("_T")
 
-Headers = list[tuple[str, str]]
 StartResponse = Callable[..., Any]
 Application = Callable[[dict[str, Any], StartResponse], Iterable[bytes]]
 
@@ -113,10 +115,9 @@ class WSGITransactionMiddleware:
             votes = self._end(transaction, call, 500, error)
             if not isinstance(error, Exception):
                 raise
-            _log_exception(environ, error)
-            return _respond_with_error(
-                start_response, 500, [(VOTES_HEADER, votes)], "internal error"
-            )
+            if error is not transaction.overload:
+                _log_exception(environ, error)
+            return _respond_with_error(start_response, *describe_failure(transaction, votes))
         finally:
             reset_current(token)
         code = response.code
@@ -124,7 +125,8 @@ class WSGITransactionMiddleware:
         relayed = (value for name, value in response.headers if name.title() == VOTES_HEADER)
         if (status := self._handler.choose_status(transaction, code, votes, relayed)) != code:
             response.status = f"{status} {responses.get(status, 'Unknown')}"
-        start_response(response.status, [*response.headers, (VOTES_HEADER, votes)])
+        added = list_added_headers(transaction, votes, (name for name, _ in response.headers))
+        start_response(response.status, [*response.headers, *added])
         return [body]
 
     def _end(

@@ -15,6 +15,7 @@ from starlette.responses import Response, StreamingResponse
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
 from syncpoint.coordinator.runtime.commands import complete_commands
+from syncpoint.coordinator.runtime.retry_after import build_retry_headers
 
 from ...admin.bulk import (
     BulkAction,
@@ -181,7 +182,12 @@ async def _await_or_503(context: APIContext, awaitable: Awaitable[T]) -> T:
         return await awaitable
     except TransactionError as error:
         reason = context.health.unready_reason or one_line(error)
-        raise HTTPProblem(503, complete_commands(reason), "try again once that is fixed") from error
+        raise HTTPProblem(
+            503,
+            complete_commands(reason),
+            "try again once that is fixed",
+            headers=build_retry_headers(error),
+        ) from error
 
 
 @contextmanager

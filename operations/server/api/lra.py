@@ -25,6 +25,7 @@ from starlette.routing import BaseRoute
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import TransactionError, one_line
 from syncpoint.coordinator.model import TransactionId, id_time_ms
+from syncpoint.coordinator.runtime.retry_after import build_retry_headers
 from syncpoint.participants.lra import protocol
 from syncpoint.participants.lra.client import create_tls_context
 from syncpoint.participants.lra.protocol import ActionStatus, Links, parse_links, without_query
@@ -141,7 +142,8 @@ class LRACoordinatorAPI:
                 except ValueError as error:
                     response = Response(one_line(error), 400)
                 except TransactionError as error:
-                    response = Response(f"{one_line(error)}: try again", 503)
+                    headers = build_retry_headers(error)
+                    response = Response(f"{one_line(error)}: try again", 503, headers)
             response.headers.setdefault("Content-Type", "text/plain; charset=utf-8")
             response.headers[protocol.API_VERSION] = _version(request)
             return response
