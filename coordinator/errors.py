@@ -117,19 +117,27 @@ class Overloaded(TransactionAborted):
 
     It is retryable, but an immediate retry adds to the load. Try another process, or wait.
 
-    `transaction_id` and `retry_after` are also attributes.
+    `transaction_id`, `retry_after` and `timed_out` are also attributes.
 
     Args:
         reason: The error message.
         transaction_id: The transaction's id, if known.
         retry_after: The seconds to wait before a retry.
+        timed_out: True if it waited until its deadline. False if it was rejected early, which
+            `attempts` does not retry.
     """
 
     def __init__(
-        self, reason: str, *, transaction_id: TransactionId | None = None, retry_after: float = 1.0
+        self,
+        reason: str,
+        *,
+        transaction_id: TransactionId | None = None,
+        retry_after: float = 1.0,
+        timed_out: bool = False,
     ) -> None:
         super().__init__(reason, transaction_id=transaction_id, retryable=True)
         self.retry_after = retry_after
+        self.timed_out = timed_out
 
 
 class LockTimeout(TransactionAborted):

@@ -23,6 +23,9 @@ A free slot goes to the waiting *workload* that holds the fewest; see `runtime.w
 not help while the holders hang, and a workload that runs one transaction at a time would lose its
 slot to a backlog after each. So while several workloads are active, the last slots are a *reserve*
 for those that hold none.
+
+When a workload's queue is too long for its deadlines, `overload.py` chooses the waiters to reject.
+Background workloads limit their own concurrency, and are never rejected before their deadline.
 """
 
 from __future__ import annotations
@@ -35,11 +38,13 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
-from operator import attrgetter
+from operator import attrgetter, countOf
 from typing import Generic, Protocol, TypeVar, runtime_checkable
 
+from ..errors import Overloaded
 from ..runtime.scheduling import bind_clock, get_deadline_timer
 from ..runtime.workloads import background_workload, count_reserve
+from .overload import Overload, OverloadRule, Wait
 
 MIN_IDLE_SECONDS = 0.005
 MAX_IDLE_SECONDS = 0.5
@@ -55,6 +60,8 @@ BUSY_CPU_FRACTION = 0.75
 
 RESERVE_SECONDS = 60.0
 """How long the reserve is kept after the last sign of a second workload."""
+
+MIN_RETRY_AFTER_SECONDS = 1.0
 
 _MEAN_WINDOW = 64
 _MAX_LISTED_HOLDERS = 5
@@ -95,7 +102,7 @@ class ConcurrencyLimiter:
         self.clock = bind_clock(loop)
         self._call_at = loop.call_at
         self.rejected = 0
-        """The number of transactions that were rejected because of overload."""
+        """The number of transactions that got no slot, early or at their deadline."""
         self._participants = participants
         self._min_limit = limit
         self._max_slots = max(1, max_slots)
@@ -106,6 +113,7 @@ class ConcurrencyLimiter:
         self._borrowers: set[ConcurrencySlot] = set()
         self._lock = threading.Lock()  # `busy` and `idle` are called from any thread
         self._queue = _SlotQueue()
+        self.rule = OverloadRule()
         self._last_background: str | None = None
         self._reserve_until = -math.inf
         self._timer: asyncio.TimerHandle | None = None
@@ -195,23 +203,79 @@ class ConcurrencyLimiter:
         Raises:
             TimeoutError: At `until`, in loop time, naming the holders. No slot is held, so retrying
                 is safe.
+            Overloaded: Before `until`, if the work would be unlikely to finish by then.
         """
         slot = self.try_acquire(name, function)
         if slot is not None:
             return slot
-        slot = ConcurrencySlot(self, name, background_workload.get() or function)
+        background = background_workload.get()
+        slot = ConcurrencySlot(self, name, background or function)
         if slot.workload not in self._iter_held():
             self._keep_reserve()
         started = slot.since = self.clock()
+        if not background:
+            slot.wait = Wait(function, started, until)
+            self._ensure_room(slot.wait)
         if self._timer is None:
             self._timer = self._call_at(started, self._suspend_idle_slots)
         if has_connection:
             self._borrowers.add(slot)
         try:
             await self._queue.wait(slot, until, lambda: self._timeout_message(started))
+        except TimeoutError:
+            self.rejected += 1
+            if slot.wait is not None:
+                self.rule.note_failure(slot.wait, self.clock())
+            raise
         finally:
             self._borrowers.discard(slot)
         return slot
+
+    def _ensure_room(self, wait: Wait) -> None:
+        """Raise `Overloaded` if an arrival would wait too long."""
+        overload = self.rule.find(wait, wait.started)
+        if overload is None:
+            return
+        held = countOf(self._iter_held(), wait.workload)
+        if not overload.has_room(wait, self._queue.count(wait.workload), held):
+            raise self._reject_early(wait, overload)
+
+    def _drop_stale_head(self, workload: str) -> bool:
+        """Reject a workload's first waiter if its last can use a slot better. Return whether so."""
+        first, last = self._queue.get_ends(workload)
+        if first.wait is None or last.wait is None:
+            return False
+        now = self.clock()
+        overload = self.rule.find(first.wait, now)
+        if overload is None:
+            return False
+        if not overload.is_stale(first.wait, now) or overload.is_stale(last.wait, now):
+            return False
+        self._queue.drop_first(workload, now, partial(self._reject_early, first.wait, overload))
+        return True
+
+    def _reject_early(self, wait: Wait, overload: Overload) -> Overloaded:
+        """Record a rejection, and return its error."""
+        self.rejected += 1
+        self.rule.note_failure(wait, self.clock())
+        return Overloaded(
+            f"the process is overloaded: too little of the remaining {wait.budget:.3g} s would be "
+            "left after waiting for a transaction slot. Retry later, start fewer transactions at "
+            f"once, or add capacity {self._describe_slots()}",
+            retry_after=max(overload.compute_max_wait(wait), MIN_RETRY_AFTER_SECONDS),
+        )
+
+    def note_release(self, slot: ConcurrencySlot) -> None:
+        """Tell the overload rule about a released slot, and admit the next waiters."""
+        now = self.clock()
+        wait = slot.wait
+        if wait is not None and now >= wait.deadline and wait.is_long(slot.acquired_at):
+            self.rule.note_failure(wait, now)
+        if self.rule.overloads:
+            self.rule.note_service(slot.workload, now - slot.acquired_at, now)
+            if not self._queue.count(slot.workload) and slot.workload not in self._iter_held():
+                self.rule.note_idle(slot.workload)
+        self._admit_waiters()
 
     @property
     def _has_capacity(self) -> bool:
@@ -249,6 +313,8 @@ class ConcurrencyLimiter:
             workload = self._queue.choose_workload(self._iter_held())
             if not (self._has_unreserved_capacity or self._may_use_reserve(workload)):
                 break
+            if self.rule.overloads and self._drop_stale_head(workload):
+                continue
             slot = self._queue.wake_workload(workload)
             if slot is not None:
                 self._grant(slot)
@@ -324,6 +390,11 @@ class ConcurrencyLimiter:
     def _timeout_message(self, started: float) -> str:
         return (
             f"timed out after {self.clock() - started:.3g} s waiting for a transaction slot "
+            f"{self._describe_slots()}"
+        )
+
+    def _describe_slots(self) -> str:
+        return (
             f"(concurrency limit: {self.limit}). {self._explain_max_slots()}Slots are held by: "
             f"{format_holders(self.holders())}"
         )
@@ -346,7 +417,16 @@ class ConcurrencySlot:
     may come from any thread. Everything else runs on the limiter's event loop.
     """
 
-    __slots__ = ("_limiter", "acquired_at", "is_suspended", "name", "running", "since", "workload")
+    __slots__ = (
+        "_limiter",
+        "acquired_at",
+        "is_suspended",
+        "name",
+        "running",
+        "since",
+        "wait",
+        "workload",
+    )
 
     def __init__(self, limiter: ConcurrencyLimiter, name: str, workload: str) -> None:
         self.name = name
@@ -359,6 +439,8 @@ class ConcurrencySlot:
         """The number of statements in progress."""
         self.since = 0.0
         """When it last began to wait, to run statements or to idle, in loop time."""
+        self.wait: Wait | None = None
+        """Its wait in the queue, if it had one that the overload rule may limit."""
 
     def busy(self, now: float | None = None) -> None:
         """Note the start of a statement, reactivating a suspended slot without waiting.
@@ -396,8 +478,8 @@ class ConcurrencySlot:
             if not self.is_suspended:
                 limiter._active -= 1
             self.is_suspended = False
-        if limiter._queue.waiters:
-            limiter._admit_waiters()
+        if limiter._queue.waiters or limiter.rule.overloads:
+            limiter.note_release(self)
 
 
 class WaitQueue(Generic[_T]):
@@ -481,6 +563,27 @@ class _SlotQueue(WaitQueue[ConcurrencySlot]):
         if len(self._workloads) == 1:
             return next(iter(self._workloads))
         return min(self._workloads, key=Counter(held).__getitem__)
+
+    def count(self, workload: str) -> int:
+        """Return the number of a workload's waiters."""
+        return len(self._workloads.get(workload, ()))
+
+    def get_ends(self, workload: str) -> tuple[ConcurrencySlot, ConcurrencySlot]:
+        """Return the slots of a waiting workload's first and last waiter."""
+        waiters = self._workloads[workload]
+        return self.waiters[next(iter(waiters))], self.waiters[next(reversed(waiters))]
+
+    def drop_first(self, workload: str, now: float, build_error: Callable[[], Exception]) -> None:
+        """Dequeue a workload's first waiter, and fail it soon."""
+        waiter = next(iter(self._workloads[workload]))
+        self._remove(waiter)
+
+        def fail() -> None:
+            if not waiter.done():
+                waiter.set_exception(build_error())
+
+        # The timer spreads a large backlog over several iterations of the event loop.
+        get_deadline_timer(waiter.get_loop()).set(waiter, now, fail)
 
     def wake_workload(self, workload: str) -> ConcurrencySlot | None:
         """Dequeue a workload's first waiter, and return its slot unless it has stopped waiting."""

@@ -8,7 +8,8 @@ calls `GlobalTransaction.admit` before taking a connection. These sources are th
 2. A nested transaction (`requires_new`) shares the slot of the one directly around it. If that has
    none, the nested one tries 3 and 4, and owns the slot that it gets.
 3. The limiter has a free slot.
-4. The transaction waits in `wait_for_slot`, and aborts if none becomes free before its deadline.
+4. The transaction waits in `wait_for_slot`, and aborts with `Overloaded` if none becomes free
+   before its deadline, or if the limiter rejects it earlier.
 
 Only the owner returns a slot, at the first of these moments:
 
@@ -28,7 +29,8 @@ from logging import DEBUG
 
 from ..engine.driver import TransactionDriver
 from ..engine.limiter import ConcurrencyLimiter, ConcurrencySlot
-from ..errors import TransactionAborted, TransactionError
+from ..engine.overload import LONG_WAIT_FRACTION
+from ..errors import Overloaded, TransactionError
 from ..model import Phase
 from ..runtime.scheduling import Mutex
 
@@ -41,6 +43,7 @@ class SlotAdmission:
     slot: ConcurrencySlot | None = None
     """The slot, once admitted. It stays set after its release, which may be repeated."""
     _owns_slot = False
+    _waited = 0.0
     _outer: SlotAdmission | None = None
     _take_reserved: TakeSlot | None = None
     _mutex: Mutex | None = None
@@ -74,22 +77,34 @@ class SlotAdmission:
             self._owns_slot = self.slot is not None
         return self._owns_slot
 
-    async def wait_for_slot(self, deadline: float, *, has_connection: bool) -> None:
+    async def wait_for_slot(
+        self, deadline: float, doom: Callable[[Overloaded], None], *, has_connection: bool
+    ) -> None:
         """Wait for a slot. `has_connection` refers to the application's own pool.
 
         Raises:
-            TransactionAborted: No slot became free before `deadline`. Retryable.
+            Overloaded: It got no slot in time to finish by `deadline`. Also passed to `doom`,
+                since a body that catches it must not commit the rest of its work.
             TransactionError: The transaction ended during the wait.
         """
         self._mutex = self._mutex or Mutex()
         async with self._mutex:
             if self.slot is None:
-                self.slot = await self._acquire(deadline, has_connection)
+                try:
+                    self.slot = await self._acquire(deadline, has_connection)
+                except Overloaded as error:
+                    error.transaction_id = self._driver.core.id
+                    self._driver.event_logger.log(
+                        DEBUG, "not-admitted", "{reason}", reason=str(error)
+                    )
+                    doom(error)
+                    raise
                 self._owns_slot = True
 
     async def _acquire(self, deadline: float, has_connection: bool) -> ConcurrencySlot:
         driver = self._driver
         transaction_id = driver.core.id
+        started = self._limiter.clock()
         try:
             slot = await self._limiter.acquire(
                 transaction_id,
@@ -98,16 +113,19 @@ class SlotAdmission:
                 has_connection=has_connection,
             )
         except TimeoutError as error:
-            reason = str(error)
-            driver.event_logger.log(DEBUG, "not-admitted", "{reason}", reason=reason)
-            raise TransactionAborted(
-                reason, transaction_id=transaction_id, retryable=True
-            ) from error
+            raise Overloaded(str(error), timed_out=True) from error
+        self._waited = slot.acquired_at - started
         # If the transaction ended during the wait, nothing else will release this slot.
         if self._is_over:
             slot.release()
             raise TransactionError(f"transaction {transaction_id} is over: nothing can enlist")
         return slot
+
+    def describe_long_wait(self, timeout: float) -> str:
+        """Describe the wait for the slot if it took much of `timeout`, or else return ""."""
+        if self._waited <= LONG_WAIT_FRACTION * timeout:
+            return ""
+        return f"it spent {self._waited:.3g} s waiting for a transaction slot in this busy process"
 
     @property
     def _is_over(self) -> bool:

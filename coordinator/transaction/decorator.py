@@ -48,6 +48,7 @@ from .retries import (
     RetryCallbacks,
     backoff_delay,
     is_retryable,
+    was_rejected_early,
 )
 from .scope import BlockingTransactionScope, LoopHost, TransactionOptions, TransactionScope
 from .transaction import RunningTransaction, as_running
@@ -373,6 +374,8 @@ class _TransactionalFunction:
     def may_retry(self, action: PropagationAction, attempt: int, error: Exception) -> bool:
         """Return True if the call should run again after its attempt raised `error`."""
         if action is PropagationAction.JOIN:  # the error has made the transaction rollback-only
+            return False
+        if was_rejected_early(error):
             return False
         return attempt < self.config.attempts and is_retryable(error)
 

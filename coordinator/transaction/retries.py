@@ -8,6 +8,7 @@ from __future__ import annotations
 import random
 from collections.abc import Awaitable, Callable
 
+from ..errors import Overloaded
 from ..runtime.retry import exponential_delay
 from ..runtime.temporary_errors import RETRIED_BY_TRANSACTIONS, classify
 
@@ -46,6 +47,23 @@ def is_retryable(error: BaseException) -> bool:
         False if the error would recur, or if the transaction may have committed.
     """
     return bool(classify(error) & RETRIED_BY_TRANSACTIONS)
+
+
+def was_rejected_early(error: BaseException) -> bool:
+    """Return whether the error or a cause is an early rejection, whose retry would add to the load.
+
+    An attempt that has timed out is retried. If the overload lasts, that retry is rejected early.
+    """
+    seen: set[int] = set()
+    cause: BaseException | None = error
+    while cause is not None and id(cause) not in seen:
+        if isinstance(cause, Overloaded):
+            return not cause.timed_out
+        if isinstance(cause, BaseExceptionGroup):
+            return any(map(was_rejected_early, cause.exceptions))
+        seen.add(id(cause))
+        cause = cause.__cause__
+    return False
 
 
 def backoff_delay(attempt: int) -> float:

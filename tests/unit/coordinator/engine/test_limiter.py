@@ -7,6 +7,7 @@ import random
 
 import pytest
 
+from syncpoint import Overloaded
 from syncpoint.coordinator.engine.limiter import (
     MIN_IDLE_SECONDS,
     ConcurrencyLimiter,
@@ -293,7 +294,7 @@ class RandomWalk:
         self.arrived += 1
         try:
             token = await self.limiter.acquire(name, now() + draw.choice([0.02, 5.0, 50.0]))
-        except TimeoutError:
+        except (TimeoutError, Overloaded):
             self.ended.append("late")
             return
         try:
