@@ -24,10 +24,16 @@ from aiokafka import AIOKafkaConsumer, TopicPartition
 from aiokafka.structs import ConsumerRecord
 
 from syncpoint.coordinator import tracing
-from syncpoint.coordinator.errors import CoordinatorClosed, HeuristicOutcome, TransactionError
+from syncpoint.coordinator.errors import (
+    CoordinatorClosed,
+    HeuristicOutcome,
+    Overloaded,
+    TransactionError,
+)
 from syncpoint.coordinator.runtime.log_setup import emit, retry_level
 from syncpoint.coordinator.runtime.retry import exponential_delay
 from syncpoint.coordinator.runtime.scheduling import run_background_job
+from syncpoint.coordinator.runtime.slot_waits import SlotWaitMeter, slot_wait_meter
 from syncpoint.coordinator.transaction.retries import backoff_delay
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
@@ -199,6 +205,8 @@ class RequestedRetries:
         if record is not None:
             guard = self._create_guard(request, record)
             number = self._transaction = None
+            slot_waits = SlotWaitMeter(started)
+            slot_wait_meter.set(slot_waits)
             try:
                 await guard.check()
                 if number := await self._requests.count_attempt(letter_id):
@@ -213,8 +221,8 @@ class RequestedRetries:
                 if not is_current() or _leaves_waiting(error):
                     self._failed_seconds = self._clock() - started
                     self._postpone(letter_id, error)
-                    if number and not self._is_overdue():
-                        await self._requests.exempt_attempt(letter_id)
+                    if number and (not self._is_overdue() or slot_waits.explains_timeout()):
+                        await self._exempt_attempt(letter_id)
                     return
                 stored = self._letters.format_error(record, error)
                 if await self._requests.mark_failed(letter_id, *stored):
@@ -222,6 +230,15 @@ class RequestedRetries:
         self._postponed.pop(letter_id, None)
         self._failures = 0
         self._failed_seconds = 0.0
+
+    async def _exempt_attempt(self, letter_id: int) -> None:
+        """Undo the count of an attempt, even if that must wait for the end of an overload."""
+        while True:
+            try:
+                await self._requests.exempt_attempt(letter_id)
+                return
+            except Overloaded as error:
+                await asyncio.sleep(error.retry_after)
 
     async def _commit_watched(self, guard: RetryGuard, release_soon: Callable[[], None]) -> None:
         record = guard.record

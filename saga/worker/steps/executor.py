@@ -4,8 +4,8 @@
 that its attempts in progress can no longer commit.
 
 Any exception from a function becomes an outcome, according to `classify_error`. A condition of the
-worker, such as an outage of the log or of a participant, says nothing about the step and does not
-use up an attempt. Neither does a configuration error, which parks the saga until an operator acts.
+worker, such as an overload or an outage, says nothing about the step and does not use up an
+attempt. Neither does a configuration error, which parks the saga until an operator acts.
 
 An error caused by the network or by a temporarily busy or unavailable server says nothing about the
 request itself, so by default the step is retried until it succeeds.
@@ -41,6 +41,7 @@ from syncpoint.coordinator.model import RunId
 from syncpoint.coordinator.runtime.log_setup import format_user_locations, retry_level
 from syncpoint.coordinator.runtime.outages import mark_participant_outage, used_participants
 from syncpoint.coordinator.runtime.retry import exponential_delay, is_resource_exhaustion
+from syncpoint.coordinator.runtime.slot_waits import SlotWaitMeter, slot_wait_meter
 from syncpoint.coordinator.runtime.temporary_errors import (
     RETRIED_BY_STEPS,
     FaultKind,
@@ -81,7 +82,7 @@ from ..concurrency.limits import StepLimiter, derive_key
 from ..concurrency.thread_pool import StepThread
 from ..ownership import BLOCKING_FIX, MAX_STALLED_CALLS, list_claimants
 from .commit_watch import CommitWatch, RowWait
-from .failure_rules import FailedAttempt, classify_failure, has_attempt_limit
+from .failure_rules import FailedAttempt, classify_failure, has_attempt_limit, is_overload
 from .held_entry import HeldEntry
 from .older_readers import OldReaderGuardWriter
 from .stalls import MonitoredCall, StallMonitor
@@ -264,6 +265,8 @@ class StepExecutor:
         used = {call.started.kind.resource} if call.started.kind.resource else set()
         used_participants.set(used)
         start = asyncio.get_running_loop().time()
+        slot_waits = SlotWaitMeter(start)
+        slot_wait_meter.set(slot_waits)
         if worker is not None and context.timeout.seconds is not None:
             worker.deadline = start + context.timeout.seconds
         name = context.name if admission in self.running else ""
@@ -292,7 +295,8 @@ class StepExecutor:
                 call.failures < MAX_SHORTAGE_RETRIES or call.operation is OperationKind.COMPENSATION
             ):
                 return await self._defer(call, error, frozenset(used))
-            kind = classify_error(error)
+            is_overloaded = is_overload(error, has_waited_long=slot_waits.explains_timeout())
+            kind = ErrorKind.CONDITION if is_overloaded else classify_error(error)
             # A step that cannot be parked alone parks its saga, as for a configuration error.
             is_oversized = isinstance(unwrap_group(error), SagaValueTooLarge)
             is_misconfigured = call.operation is OperationKind.STEP and (

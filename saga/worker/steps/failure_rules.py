@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import msgspec
 
-from syncpoint.coordinator.errors import TransactionAborted
+from syncpoint.coordinator.errors import Overloaded, TransactionAborted
 from syncpoint.coordinator.runtime.temporary_errors import (
     is_network_error,
     is_network_error_of_step,
+    walk_causes,
 )
 
 from ...core.events import CallStep
@@ -80,6 +81,12 @@ def classify_failure(
         is_outage=is_outage,
         needs_stall_check=(attempt.has_timed_out or is_aborted) and not is_limited,
     )
+
+
+def is_overload(error: BaseException, *, has_waited_long: bool) -> bool:
+    """Return whether a rejection, or a timeout after long waits for slots, is behind an error."""
+    classes = (Overloaded, TimeoutError) if has_waited_long else Overloaded
+    return any(isinstance(cause, classes) for cause in walk_causes(error))
 
 
 def has_attempt_limit(call: CallStep, options: StepOptions) -> bool:

@@ -15,6 +15,7 @@ from syncpoint import ConfigurationError
 from syncpoint._operations.admin import consumer_actions
 from syncpoint._operations.cli import main
 from syncpoint.adapter import require_transaction
+from syncpoint.coordinator.runtime import slot_waits
 from syncpoint.kafka import Consumer
 from syncpoint.participants.kafka.consumer import (
     dead_letters,
@@ -346,6 +347,31 @@ async def test_retry_fails_after_three_timeouts_but_any_outages(orders, service,
         assert "3 attempts of the retry have timed out" in error
         await request(service)
         await until_states(service, {1: "handled"})
+    assert orders.read_handled() == [1]
+
+
+async def test_timeouts_while_waiting_for_a_slot_do_not_fail_a_retry(orders, service, monkeypatch):
+    monkeypatch.setattr(requested_retries, "INITIAL_RECORD_BACKOFF", 0.001)
+    monkeypatch.setattr(slot_waits, "MIN_WAITED_FRACTION", 0)
+    limiter = service.coordinator._require_engine().limiter
+    attempts = []
+
+    async def handle(record):
+        attempts.append(require_transaction("handle()"))
+        if len(attempts) <= requested_retries.MAX_UNFINISHED_ATTEMPTS:
+            limiter.max_slots = 1
+            slot = await limiter.acquire("request", math.inf)
+            asyncio.get_running_loop().call_soon(expire, attempts[-1])
+            try:
+                await attempts[-1].admit()
+            finally:
+                slot.release()
+        await service.handle(record)
+
+    add_dead_letters(orders, [1])
+    await request(service)
+    async with service.running(handle):
+        await until(lambda: list_requests(orders) != {1: "waiting"})
     assert orders.read_handled() == [1]
 
 
