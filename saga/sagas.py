@@ -153,10 +153,8 @@ class Sagas(SagaExtension):
         @self.step(harmless=True, errors=(LockTimeout,), name=LOCK_STEP, timeout=MAX_STEP_SECONDS)
         async def take_lock(names: list[str], wait: float) -> SagaLock:
             host = self._runtime.engine()
-            run = step_context.current_run()
-            return await locks.acquire_locks(
-                host.transactions, run, names, wait, host.drivers[run].is_leaving
-            )
+            driver = host.drivers[step_context.current_run()]
+            return await locks.take_locks(host.transactions, driver, names, wait)
 
         self._take_lock = take_lock
 

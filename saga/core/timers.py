@@ -74,6 +74,11 @@ class TimerTracker:
         return self._unconfirmed is not None
 
     @property
+    def is_first_turn(self) -> bool:
+        """True until the function gets its first result, event or timer."""
+        return not self._turn
+
+    @property
     def is_turn_recorded(self) -> bool:
         """True if an earlier execution finished the current turn and then waited for a timer."""
         evidence = self._evidence(self._turn)

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 from msgspec.structs import replace
 
 from syncpoint.coordinator import tracing
+from syncpoint.coordinator.engine.overload import Wait
 from syncpoint.coordinator.errors import (
     LogFull,
     LogUnavailable,
@@ -108,6 +109,7 @@ from .cancellation_replay import cancel_function, find_entries_to_replay
 from .child_sagas.children import ChildSupervisor
 from .clock import CancellableTimer
 from .concurrency.admission import Admission
+from .concurrency.start_gate import StartGate
 from .evictable_function import EvictableFunction
 from .park_logging import log_parked
 from .stats import SagaRecorder
@@ -157,6 +159,10 @@ class SagaDriver:
         self.machine = SagaStateMachine(
             self.token, host.transactions.member, started_ms, saga.timeout, self.keys.assign
         )
+        self.start_gate: StartGate | None = None
+        if saga.timeout is not None:
+            started = started_ms / 1000
+            self.start_gate = StartGate(host, Wait(saga.name, started, started + saga.timeout))
         self.created_at = host.transactions.loop.time()
         self.is_stopped = False
         self.is_started_directly = False
@@ -235,7 +241,7 @@ class SagaDriver:
             and task not in awaiting_rows
             and task not in self._host.row_waits.committing
             and call.started.name != LOCK_STEP
-            and (step not in self.admissions or self.admissions[step].queue is None)
+            and (step not in self.admissions or not self.admissions[step].is_idle)
             and self._host.child_waits.get_awaited(self.run, step) is None
             for step, (call, task) in reversed(self._calls.items())  # the oldest wait first
         )
@@ -390,6 +396,8 @@ class SagaDriver:
             return
         self.is_stopped = True  # also keeps the calls cancelled below from reporting an outcome
         self._trace.end()
+        if self.start_gate is not None:
+            self.start_gate.close()
         self._idle.set()
         self._notify_observers()
         for task in (*self._tasks, *(task for _, task in self._calls.values())):
@@ -652,6 +660,8 @@ class SagaDriver:
         """Return the capacity slot and end a drain, if the saga does nothing but wait."""
         if not self.is_stopped and self.run in self._host.capacity and not self.is_working():
             self._host.capacity.release(self.run)
+            if self.start_gate is not None and not self._calls and self.machine.is_written:
+                self.start_gate.discard()  # it sleeps, or waits for an event
         if self._is_draining and not self._delays_drain():
             self._idle.set()
 

@@ -53,6 +53,7 @@ from .child_sagas.child_calls import ChildWaits
 from .clock import WorkerClock
 from .concurrency.attempt_threads import has_jobs
 from .concurrency.capacity import SagaCapacity
+from .concurrency.start_gate import SagaOverloads
 from .concurrency.thread_pool import SagaThreadPool
 from .discovery.fitness import WorkerFitness
 from .discovery.queue import MAX_BATCH, WorkQueue
@@ -113,6 +114,7 @@ class SagaEngine:
         self.row_waits = RowWaits(self)
         self.held_deliveries = HeldDeliveries(self)
         self.fitness = WorkerFitness(self)
+        self.saga_overloads = SagaOverloads()
         self.queue = WorkQueue(self, registry)
         self.capacity = SagaCapacity(
             self.transactions.settings.saga_concurrency, self.queue.on_room, self._get_function_name

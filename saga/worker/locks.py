@@ -7,7 +7,7 @@ renewal or timely release, and pass to any process that takes the saga over.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import msgspec
 
@@ -19,6 +19,9 @@ from syncpoint.coordinator.model import LOCKS, HeldLock, RunId
 from syncpoint.coordinator.runtime.former_names import keep_former_names
 
 from .steps.step_context import current_coordinator
+
+if TYPE_CHECKING:
+    from .driver import SagaDriver
 
 
 # Journals and pickles name this class together with its module, so it cannot move.
@@ -63,6 +66,29 @@ class SagaLock(msgspec.Struct, frozen=True):
             The exception to raise.
         """
         return LockLost(name, reason)
+
+
+async def take_locks(
+    engine: TransactionEngine, driver: SagaDriver, names: Sequence[str], wait: float
+) -> SagaLock:
+    """Acquire a saga's locks. If they are its first step, it may let newer sagas go first."""
+    deadline = engine.loop.time() + wait
+    taken: list[SagaLock] = []
+
+    async def take() -> None:
+        seconds = max(deadline - engine.loop.time(), 0.0)
+        taken.append(await acquire_locks(engine, driver.run, names, seconds, driver.is_leaving))
+
+    gate = driver.start_gate
+    if gate is None or not (wait and gate.is_pending and driver.machine.timers.is_first_turn):
+        await take()
+    else:
+        while not await gate.try_pass(take):
+            await gate.hold(max_seconds=deadline - engine.loop.time())
+            if engine.loop.time() >= deadline:
+                await take()  # the last attempt, as at the end of any wait
+                break
+    return taken[-1]
 
 
 async def acquire_locks(

@@ -7,7 +7,7 @@ A call waits for the rows of the commit that started its saga, its backoff, the 
 step's earlier attempts, its limit, the worker's capacity, a thread and a transaction slot, in that
 order, and can be cancelled throughout. A call that gets them without a wait just begins. One that
 has to wait tells the state machine, which treats it as not made, and begins only when the state
-machine agrees.
+machine agrees. A saga's first call may also have to let newer sagas pass; see `start_gate`.
 
 A long wait is recorded, so that operators and later owners know about it. Its end is then durable
 before the call begins.
@@ -16,7 +16,7 @@ before the call begins.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from math import inf
@@ -34,6 +34,7 @@ from ..row_waits import NOTE_INTERVAL, noting
 from ..thread_waits import record_wait, wait_for_threads
 from .attempt_threads import find_job
 from .limits import LimitQueue
+from .start_gate import StartGate
 from .thread_pool import StepThread
 
 if TYPE_CHECKING:
@@ -78,6 +79,12 @@ class Admission:
         self._release_permit: Callable[[], None] | None = None
         self._slot: ConcurrencySlot | None = None
 
+    @property
+    def is_idle(self) -> bool:
+        """True while it waits for a limit or for newer sagas, which needs no capacity slot."""
+        gate = self._driver.start_gate
+        return self.queue is not None or (gate is not None and gate.is_held)
+
     async def acquire(
         self, backoff: float | None, limit: Limit | None, key: str, *, needs_thread: bool
     ) -> None:
@@ -92,22 +99,10 @@ class Admission:
             self._report()
             note = partial(self._report, THREAD_WAIT)
             await wait_for_threads(self._host, self._driver, self.call, note)
-        rate = None
-        if limit is not None:
-            queue = self._host.executor.limiter.get_queue(limit, key)
-            await self._acquire_permit(queue, limit.name)
-            if limit.per_second:  # suspended meanwhile, so that no burst builds up behind the call
-                rate = queue
-                rate.count_delayed(1)
-        try:
-            await self._acquire_capacity()
-            if needs_thread:
-                await self._acquire_thread()
-            if self.call.attempt is not None and self._host.transactions.participants:
-                await self._acquire_slot(self.call.attempt)
-        finally:
-            if rate is not None:
-                rate.count_delayed(-1)
+        if (gate := self._driver.start_gate) is None:
+            await self._acquire_resources(limit, key, needs_thread)
+        else:
+            await self._pass_gate(gate, partial(self._acquire_resources, limit, key, needs_thread))
         if (release := self._host.fitness.releasing.get(self._driver.run)) is not None:
             await release.wait()
         self.is_admitted = True
@@ -198,6 +193,45 @@ class Admission:
         finally:
             self._backoff = None
             executor.backoffs.remove(task)
+
+    async def _pass_gate(self, gate: StartGate, acquire: Callable[[], Awaitable[None]]) -> None:
+        """Run `acquire`, and tell the gate what this call means for the saga's deadline."""
+        call = self.call
+        if call.operation is not OperationKind.STEP:
+            gate.close()
+        elif call.failures or call.started.name.startswith(CHILD_STEP_PREFIX):
+            gate.discard()
+        # A pivot that begins is in time, and the lock step passes the gate while it runs.
+        may_be_held = not call.started.kind.pivot and call.started.name != LOCK_STEP
+        if not (may_be_held and gate.is_pending and self._driver.machine.timers.is_first_turn):
+            await acquire()
+            if call.started.kind.pivot:
+                gate.close(is_in_time=True)
+            return
+        while not await gate.try_pass(acquire):
+            self.release()
+            self.thread = None
+            self._release_permit = None
+            with self._waiting("overload"):
+                await gate.hold(self._driver.update_idle)
+
+    async def _acquire_resources(self, limit: Limit | None, key: str, needs_thread: bool) -> None:
+        rate = None
+        if limit is not None:
+            queue = self._host.executor.limiter.get_queue(limit, key)
+            await self._acquire_permit(queue, limit.name)
+            if limit.per_second:  # suspended meanwhile, so that no burst builds up behind the call
+                rate = queue
+                rate.count_delayed(1)
+        try:
+            await self._acquire_capacity()
+            if needs_thread:
+                await self._acquire_thread()
+            if self.call.attempt is not None and self._host.transactions.participants:
+                await self._acquire_slot(self.call.attempt)
+        finally:
+            if rate is not None:
+                rate.count_delayed(-1)
 
     async def _acquire_permit(self, queue: LimitQueue, name: str) -> None:
         began = self._host.transactions.loop.time()
