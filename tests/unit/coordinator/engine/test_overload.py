@@ -12,6 +12,7 @@ import pytest
 
 from syncpoint import Coordinator, Overloaded, TransactionAborted
 from syncpoint.coordinator.runtime.workloads import running_as
+from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.participants.memory import Memory
 from tests.support.virtual_time import virtual_clock
 
@@ -47,7 +48,12 @@ class Service:
     async def work(self) -> None:
         self.runs += 1
         await self.store.get("key")
-        await asyncio.sleep(max(self.stalled_until - now(), 0) + self.draw_seconds())
+        slot = active_transaction().admission.slot
+        slot.busy()
+        try:
+            await asyncio.sleep(max(self.stalled_until - now(), 0) + self.draw_seconds())
+        finally:
+            slot.idle()
 
     async def request(self, timeout: float = TIMEOUT, attempts: int = 1, name: str = "pay") -> None:
         started = now()
