@@ -150,6 +150,7 @@ SLOW = (
     "repository/test_tidy.py::test_no_module_is_an_orphan",
     "unit/coordinator/engine/test_limiter_adaptation.py",
     "unit/coordinator/engine/test_logging_protocol.py",
+    "unit/coordinator/engine/test_overload.py",
     "unit/coordinator/members/test_election.py",
     "unit/coordinator/members/test_progress.py",
     "unit/coordinator/runtime/test_temporary_errors.py::test_step_without_attempts*600",

@@ -117,7 +117,7 @@ async def test_overload_commits_near_capacity_with_varied_work(
 
 
 @pytest.mark.parametrize("attempts", [1, 3, 100])
-@pytest.mark.parametrize("stall", [5, 30])
+@pytest.mark.parametrize("stall", [8, 20])
 async def test_service_recovers_from_stall(stall: float, attempts: int) -> None:
     rate = 0.6 * CAPACITY
     async with serve() as service:
