@@ -83,7 +83,7 @@ async def take_locks(
     if gate is None or not (wait and gate.is_pending and driver.machine.timers.is_first_turn):
         await take()
     else:
-        while not await gate.try_pass(take):
+        while not await gate.try_pass(take, repr(names)):
             await gate.hold(max_seconds=deadline - engine.loop.time())
             if engine.loop.time() >= deadline:
                 await take()  # the last attempt, as at the end of any wait

@@ -102,7 +102,8 @@ class Admission:
         if (gate := self._driver.start_gate) is None:
             await self._acquire_resources(limit, key, needs_thread)
         else:
-            await self._pass_gate(gate, partial(self._acquire_resources, limit, key, needs_thread))
+            acquire = partial(self._acquire_resources, limit, key, needs_thread)
+            await self._pass_gate(gate, acquire, key)
         if (release := self._host.fitness.releasing.get(self._driver.run)) is not None:
             await release.wait()
         self.is_admitted = True
@@ -194,7 +195,9 @@ class Admission:
             self._backoff = None
             executor.backoffs.remove(task)
 
-    async def _pass_gate(self, gate: StartGate, acquire: Callable[[], Awaitable[None]]) -> None:
+    async def _pass_gate(
+        self, gate: StartGate, acquire: Callable[[], Awaitable[None]], key: str
+    ) -> None:
         """Run `acquire`, and tell the gate what this call means for the saga's deadline."""
         call = self.call
         if call.operation is not OperationKind.STEP:
@@ -208,7 +211,7 @@ class Admission:
             if call.started.kind.pivot:
                 gate.close(is_in_time=True)
             return
-        while not await gate.try_pass(acquire):
+        while not await gate.try_pass(acquire, key):
             self.release()
             self.thread = None
             self._release_permit = None

@@ -40,7 +40,8 @@ class StartGate:
         self._waiting_calls = 0
         self._held_calls = 0
         self._began: float | None = None
-        self._has_waited = False
+        self._queue: tuple[str, str] | None = None
+        """The saga function and the key, once the saga has queued."""
         self._is_closed = False
 
     @property
@@ -53,14 +54,17 @@ class StartGate:
         """True while the saga only waits for newer ones to go first."""
         return self._held_calls > 0 and self.is_pending
 
-    async def try_pass(self, acquire: Callable[[], Awaitable[None]]) -> bool:
-        """Run `acquire`. If the saga must be held, cancel that and return False."""
-        self._has_waited = True
+    async def try_pass(self, acquire: Callable[[], Awaitable[None]], key: str) -> bool:
+        """Run `acquire`. If the saga must be held, cancel that and return False.
+
+        `key` names its limit key or its locks. It does not compete with sagas of other keys.
+        """
+        self._queue = self._queue or (self._wait.workload, key)
         if self._must_be_held():
             return False
-        newest = self._shared.newest.get(self._wait.workload)
+        newest = self._shared.newest.get(self._queue)
         if newest is None or newest._wait.started <= self._wait.started:
-            self._shared.newest[self._wait.workload] = self
+            self._shared.newest[self._queue] = self
         loop = asyncio.get_running_loop()
         interruption = asyncio.timeout(None)
 
@@ -104,7 +108,7 @@ class StartGate:
 
     def close(self, *, is_in_time: bool = False) -> None:
         """Report how the saga has fared, because it reaches its pivot, is compensated or stops."""
-        if self._has_waited and not self._is_closed:
+        if self._queue is not None and not self._is_closed:
             wait = self._wait
             rule = self._shared.rule
             now = self._now()
@@ -118,8 +122,8 @@ class StartGate:
     def discard(self) -> None:
         """Stop measuring a saga whose duration says nothing about the load, as after a sleep."""
         self._is_closed = True
-        if self._shared.newest.get(self._wait.workload) is self:
-            del self._shared.newest[self._wait.workload]
+        if self._queue is not None and self._shared.newest.get(self._queue) is self:
+            del self._shared.newest[self._queue]
 
     def _now(self) -> float:
         return self._host.clock.now_ms() / 1000
@@ -132,7 +136,7 @@ class StartGate:
             return False
         if self not in shared.held and len(shared.held) >= MAX_UNCOUNTED_WAITERS:
             return False  # the rest of the backlog must stay in the log
-        newest = shared.newest.get(self._wait.workload)
+        newest = self._queue and shared.newest.get(self._queue)
         if newest and newest._waiting_calls and not overload.is_stale(newest._wait, now):
             return True
         return self._host.queue.has_backlog
@@ -151,10 +155,10 @@ class SagaOverloads:
     """The state that the gates of one worker share.
 
     Attributes:
-        newest: For each saga function, the gate of the youngest saga that has queued.
+        newest: For each saga function and key, the gate of the youngest saga that has queued.
     """
 
     def __init__(self) -> None:
         self.rule = OverloadRule()
-        self.newest: dict[str, StartGate] = {}
+        self.newest: dict[tuple[str, str], StartGate] = {}
         self.held: set[StartGate] = set()

@@ -45,7 +45,10 @@ class Shop:
         self.finished = []
         options = {
             "slots": {"transactional": True},
-            "limit": {"limit": sagas.limit("stock", concurrency=2)},
+            "limit": {
+                "limit": sagas.limit("stock", concurrency=2),
+                "limit_key": lambda order: "other" if order < 0 else "busy",
+            },
             "rate": {"limit": sagas.limit("provider", per_second=2 * CAPACITY)},
         }.get(queue, {})
         seconds = 2 * STEP_SECONDS if queue in ("slots", "limit") else STEP_SECONDS
@@ -120,6 +123,16 @@ async def test_held_sagas_continue_once_no_newer_one_waits():
         assert held
         await asyncio.sleep(TIMEOUT)
     assert any(gate._began is not None for gate in held)
+
+
+async def test_overload_of_one_limit_key_holds_no_saga_of_another():
+    shop = Shop("limit")
+    async with shop.coordinator:
+        load = asyncio.create_task(shop.offer(3 * CAPACITY, 4 * TIMEOUT))
+        await asyncio.sleep(2.5 * TIMEOUT)
+        for handle in [await shop.place.enqueue(-1) for _ in range(8)]:
+            await handle.result()
+        await load
 
 
 @pytest.mark.parametrize("names", [1, 2])
