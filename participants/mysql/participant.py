@@ -140,7 +140,8 @@ class MySQL:
             pydantic `MySQLDsn` or `SecretStr`, or a SQLAlchemy engine.
         pool_size: Maximum number of transactions that use this database concurrently. Up to four
             more connections are used for recovery and deadlock detection, and as many as
-            `pool_size` for snapshots.
+            `pool_size` for snapshots. If it is omitted, an engine's smaller limit (`pool_size` plus
+            `max_overflow`) applies to transactions.
         auto_enlist: With `"strict"`, every session and connection of the engine joins the
             transaction in which it is used. Call its `commit()` before the function returns.
 
@@ -160,7 +161,7 @@ class MySQL:
         self._engine: Any = url if hasattr(url, "dialect") else None
         self._url = MySQLURL.parse(name, getattr(self._engine, "url", url))
         self._url.fetch_password = self._fetch_password
-        self._pool_size = int(check_pool_size(name, pool_size))
+        self._at_once = self._pool_size = int(check_pool_size(name, pool_size))
         self._database: MySQLDatabase | None = None
         self._django: DjangoAlias | None = None
         """The `DjangoAlias`, if `syncpoint.django` created the participant."""
@@ -169,6 +170,11 @@ class MySQL:
             sqlalchemy = self._load_sqlalchemy(auto_enlist=auto_enlist)
             if not auto_enlist:
                 sqlalchemy.copy_pool(0 if pool_size is _DEFAULT_POOL_SIZE else pool_size)
+            if pool_size is _DEFAULT_POOL_SIZE:
+                from ..orm.sqlalchemy.sqlalchemy_compat import cap_at_pool_limit
+
+                # More would queue in the engine's pool, which rejects nothing under overload.
+                self._at_once = cap_at_pool_limit(self._engine.pool, pool_size)
         self.blocking = BlockingMySQL(self)
         """The synchronous API."""
 
@@ -180,7 +186,7 @@ class MySQL:
     @property
     def at_once(self) -> int:
         """The maximum number of concurrent transactions; see `ConcurrencyBounded`."""
-        return self._pool_size
+        return self._at_once
 
     def __repr__(self) -> str:
         return f"<MySQL {self._name!r} {self._url} {'open' if self._database else 'closed'}>"

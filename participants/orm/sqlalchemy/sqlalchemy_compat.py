@@ -405,6 +405,14 @@ def get_max_overflow(pool: QueuePool) -> int:
     return pool._max_overflow
 
 
+def cap_at_pool_limit(pool: Pool, count: int) -> int:
+    """Return `count`, or the pool's maximum number of connections if that is lower."""
+    arguments = read_pool_arguments(pool)
+    size: int = arguments.get("pool_size", 0)
+    overflow: int = arguments.get("max_overflow", -1)
+    return int(count if size == 0 or overflow < 0 else min(size + overflow, count))
+
+
 def is_exhausted(pool: Pool) -> bool:
     """Return True if a checkout would have to wait for a connection to be returned."""
     if not isinstance(pool, QueuePool):

@@ -318,18 +318,15 @@ def derive_pool_limits(engine: Any, pool_size: int) -> PoolLimits:
         return PoolLimits(int(pool_size))
     from sqlalchemy.pool import NullPool
 
-    from ...orm.sqlalchemy.sqlalchemy_compat import read_pool_arguments
+    from ...orm.sqlalchemy.sqlalchemy_compat import cap_at_pool_limit, read_pool_arguments
 
     arguments = read_pool_arguments(engine.pool)
     recycle = arguments.get("recycle", -1)
     recycle = None if recycle < 0 else recycle
     if pool_size is not DEFAULT_POOL_SIZE:
         return PoolLimits(pool_size, recycle)
-    size = arguments.get("pool_size", 0)
-    overflow = arguments.get("max_overflow", -1)
-    limit = DEFAULT_POOL_SIZE if size == 0 or overflow < 0 else size + overflow
     reuses_connections = not isinstance(engine.pool, NullPool)
-    return PoolLimits(int(min(limit, DEFAULT_POOL_SIZE)), recycle, reuses_connections)
+    return PoolLimits(cap_at_pool_limit(engine.pool, pool_size), recycle, reuses_connections)
 
 
 async def connect_checked(name: str, factory: ConnectionFactory) -> ServerConnection:

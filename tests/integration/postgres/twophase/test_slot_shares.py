@@ -52,3 +52,21 @@ async def test_timeout_names_the_share_if_it_is_the_limit(server, pool_size):
         "processes of the decision log: raise that setting"
     )
     assert (explanation in str(caught.value)) == (pool_size > USABLE_SLOTS)
+
+
+async def test_surplus_waits_in_the_limiter_and_not_for_a_prepared_slot(server):
+    orders = PostgreSQL("orders", new_database(server))
+    async with Coordinator("memory:", cluster="shop", participants=[orders]) as coordinator:
+        limiter = coordinator.engine().limiter
+        finished = asyncio.Event()
+
+        async def order():
+            async with coordinator.transaction(timeout=120):
+                await orders.connection()
+                await finished.wait()
+
+        orders_placed = asyncio.gather(*(order() for _ in range(3 * USABLE_SLOTS)))
+        await until(lambda: limiter.in_use == USABLE_SLOTS and limiter.waiting == 2 * USABLE_SLOTS)
+        assert limiter.max_slots == orders._manager.slots.share
+        finished.set()
+        await orders_placed
