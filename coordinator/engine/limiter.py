@@ -39,7 +39,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from operator import attrgetter, countOf
-from typing import Generic, Protocol, TypeVar, runtime_checkable
+from typing import Generic, Protocol, TypeVar, cast
 
 from ..errors import Overloaded
 from ..runtime.scheduling import bind_clock, get_deadline_timer
@@ -69,7 +69,6 @@ _MAX_LISTED_HOLDERS = 5
 _T = TypeVar("_T")
 
 
-@runtime_checkable
 class LimitExplainer(Protocol):
     """A participant whose `at_once` can be lower than its configuration suggests."""
 
@@ -403,8 +402,9 @@ class ConcurrencyLimiter:
         if self.in_use < self._max_slots:
             return ""
         for participant in self._participants():
-            if isinstance(participant, LimitExplainer) and (
-                explanation := participant._explain_limit(self._max_slots)
+            # `isinstance` with a protocol would take a tenth of the CPU time of a rejection.
+            if hasattr(participant, "_explain_limit") and (
+                explanation := cast(LimitExplainer, participant)._explain_limit(self._max_slots)
             ):
                 return f"{explanation}. "
         return ""
