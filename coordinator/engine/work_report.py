@@ -45,6 +45,7 @@ class WorkReporter:
         ids: IdSource,
         names: TransactionNames,
         limiter: ConcurrencyLimiter,
+        log_limiter: ConcurrencyLimiter,
         deadlocks: DeadlockDetector,
     ) -> None:
         self.is_daemon = False
@@ -63,6 +64,7 @@ class WorkReporter:
         self._ids = ids
         self._names = names
         self._limiter = limiter
+        self._log_limiter = log_limiter
         self._deadlocks = deadlocks
         self._remote_prepared: dict[TransactionId, tuple[float, float]] = {}
         """For each caller's transaction, when to stop listing it and its deadline, in loop time."""
@@ -122,7 +124,8 @@ class WorkReporter:
         ]
         self._stats.stalled = count_stalled(running, now - self._committed_at)
         self._stats.slot_wait = self._limiter.longest_wait
-        self._stats.rejected = self._rejected_before_open + self._limiter.rejected
+        rejected = self._limiter.rejected + self._log_limiter.rejected
+        self._stats.rejected = self._rejected_before_open + rejected
         return replace(
             heartbeat,
             in_flight=in_flight,
