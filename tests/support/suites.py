@@ -174,6 +174,7 @@ SLOW = (
     "unit/saga/worker/child_sagas/test_children.py",
     "unit/saga/worker/concurrency/test_combined_backlog.py",
     "unit/saga/worker/concurrency/test_priority.py",
+    "unit/saga/worker/concurrency/test_start_gate.py",
     "unit/saga/worker/test_conditions.py",
     "unit/saga/worker/discovery/test_crash_loop.py",
     "unit/saga/worker/discovery/test_fitness.py",
