@@ -270,8 +270,10 @@ class CallHandler:
         unchanged = transaction.tables.unchanged_branches
         if votes.branches and all(branch.id in unchanged for branch in votes.branches):
             message = msgspec.structs.replace(message, unchanged=True)
-        if transaction.overload is not None:
-            message = msgspec.structs.replace(message, retry_after=transaction.overload.retry_after)
+        if overload is not None and unknown is None:
+            message = msgspec.structs.replace(
+                message, retry_after=overload.retry_after, timed_out=overload.timed_out
+            )
         if transaction.is_forwarded and votes.branches:
             message = msgspec.structs.replace(message, status=status)
         return self._signer.sign(message)

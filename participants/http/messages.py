@@ -121,6 +121,8 @@ class VotesMessage(msgspec.Struct, frozen=True, omit_defaults=True):
     """True if the branches have no writes, at most row locks, so no savepoint must undo them."""
     retry_after: float | None = None
     """Set if the refusal is for overload. Release 0.9.0 ignores it, and sees only `retryable`."""
+    timed_out: bool = False
+    """With `retry_after`: see `Overloaded`."""
 
 
 class SecondPhaseRequest(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -37,7 +37,7 @@ class PooledTransport(httpx.AsyncBaseTransport):
         """Send a request. Its connection is in use until the response is closed."""
         origin = (request.url.scheme, request.url.netloc)
         try:
-            connection = await self._pool.acquire(origin, _get_pool_timeout(request))
+            connection = await self._pool.acquire(origin, get_pool_timeout(request))
         except TimeoutError as error:
             raise httpx.PoolTimeout(str(error)) from None
         try:
@@ -106,7 +106,7 @@ class BlockingPooledTransport(httpx.BaseTransport):
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
         """Send a request. Its connection is in use until the response is closed."""
-        timeout = _get_pool_timeout(request)
+        timeout = get_pool_timeout(request)
         if not self._slots.acquire(timeout=None if timeout == float("inf") else timeout):
             raise httpx.PoolTimeout(describe_pool_timeout(timeout))
         try:
@@ -159,6 +159,7 @@ def _create_limits(keepalive: float) -> httpx.Limits:
     )
 
 
-def _get_pool_timeout(request: httpx.Request) -> float | None:
+def get_pool_timeout(request: httpx.Request) -> float | None:
+    """Return the seconds for which a request may wait for a connection."""
     timeout: float | None = request.extensions.get("timeout", {}).get("pool")
     return timeout

@@ -25,6 +25,7 @@ from urllib.parse import quote, unquote, urlsplit
 import certifi
 import httpcore
 
+from syncpoint.coordinator.engine.limiter import ConcurrencySlot
 from syncpoint.coordinator.errors import (
     OutcomeUnknown,
     Overloaded,
@@ -43,6 +44,7 @@ from syncpoint.coordinator.transaction.remote import (
 )
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
+from .call_queue import CallQueues, ClientPool
 from .connection_pool import HTTPConnectionPool
 from .messages import (
     CALL_HEADER,
@@ -83,6 +85,7 @@ class RemoteService:
         sender: DecisionSender,
         listed_urls: Sequence[Address],
         urls_that_voted: set[str],
+        queues: CallQueues,
     ) -> None:
         """`urls_that_voted` is the shared set of services that have voted in any transaction."""
         self.name = str(base)
@@ -95,6 +98,9 @@ class RemoteService:
         self._sender = sender
         self._listed_urls = listed_urls
         self._urls_that_voted = urls_that_voted
+        self._queues = queues
+        self._slots: dict[str, ConcurrencySlot] = {}
+        """The slot of each call that uses a connection of the client's pool, by call id."""
         self._pending_calls: dict[str, str] = {}
         """The URL of each unanswered call, by call id."""
         self._lost_calls: set[str] = set()
@@ -123,11 +129,13 @@ class RemoteService:
         address = Address.parse(url)
         return any(base.contains(address) for base in self._listed_urls)
 
-    async def begin(self, transaction: RunningTransaction, url: Address) -> CallMessage:
-        """Register a new call and return the message for its header.
+    async def begin(
+        self, transaction: RunningTransaction, url: Address, pool: ClientPool | None
+    ) -> CallMessage:
+        """Register a new call, wait for its connection, and return the message for its header.
 
         If an earlier response was lost, first have the service roll back that call, which may hold
-        row locks that this one needs.
+        row locks that this one needs. The caller must pass the message to `release_connection`.
         """
         transaction.calls.has_called = True
         call = secrets.token_hex(8)
@@ -137,6 +145,8 @@ class RemoteService:
             with suppress(TransactionError):  # the call itself will show if the service is up
                 await self._post(SecondPhaseRequest(self._log, self._id, given_up=abandoned))
                 self._lost_calls.difference_update(abandoned)
+        if pool is not None:
+            self._slots[call] = await self._queues.acquire(transaction, pool, self.name)
         seconds = transaction.deadline - asyncio.get_running_loop().time()
         self._pending_calls[call] = str(url)
         shortened_by = transaction.shortened_by
@@ -148,6 +158,11 @@ class RemoteService:
             shortened_by,
             follows_call=follows_call,
         )
+
+    def release_connection(self, call: CallMessage) -> None:
+        """Let the next queued call begin, after this one has been answered or has failed."""
+        if (slot := self._slots.pop(call.call, None)) is not None:
+            slot.release()
 
     def record_lost_call(
         self, transaction: RunningTransaction, call: CallMessage, method: str, was_sent: bool
@@ -233,8 +248,12 @@ class RemoteService:
             reject_stale_read(transaction, call.call, votes.reads, votes.writes)
             if votes.retry_after is not None:
                 # Raised here, since the client's error for status 503 would be retried at once.
-                seconds = votes.retry_after
-                overload = Overloaded(reason, transaction_id=self._id, retry_after=seconds)
+                overload = Overloaded(
+                    reason,
+                    transaction_id=self._id,
+                    retry_after=votes.retry_after,
+                    timed_out=votes.timed_out,
+                )
                 transaction.doom(overload)
                 raise transaction.abort_cause or overload
             cause = TransactionAborted(reason, transaction_id=self._id, retryable=votes.retryable)

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from contextlib import aclosing, closing
+from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, cast
 
 import httpx
 
+from .call_queue import ClientPool
 from .calls import Caller
+from .connection_pool import MAX_CONNECTIONS
 from .messages import VOTES_HEADER
+from .pooled_transports import BlockingPooledTransport, PooledTransport, get_pool_timeout
 
 if TYPE_CHECKING:
     from .participant import Services
@@ -21,7 +25,9 @@ class ServiceTransport(httpx.AsyncBaseTransport):
     """Transport for `httpx.AsyncClient`, created by `Services.transport`."""
 
     def __init__(self, services: Services, inner: httpx.AsyncBaseTransport) -> None:
-        self._caller = Caller(services, _STATUS, httpx.Response.aclose, _was_sent)
+        self._caller = Caller(
+            services, _STATUS, httpx.Response.aclose, _was_sent, partial(_find_pool, inner)
+        )
         self._inner = inner
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
@@ -43,7 +49,9 @@ class BlockingServiceTransport(httpx.BaseTransport):
     """Transport for `httpx.Client`, created by `Services.blocking.transport`."""
 
     def __init__(self, services: Services, inner: httpx.BaseTransport) -> None:
-        self._caller = Caller(services, _STATUS, httpx.Response.close, _was_sent)
+        self._caller = Caller(
+            services, _STATUS, httpx.Response.close, _was_sent, partial(_find_pool, inner)
+        )
         self._inner = inner
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
@@ -67,6 +75,12 @@ def _awaits_body(response: httpx.Response) -> bool:
     The body is kept undecoded and unread, so that it can still be streamed.
     """
     return VOTES_HEADER in response.headers and not response.is_closed
+
+
+def _find_pool(inner: object, request: httpx.Request) -> ClientPool | None:
+    if not isinstance(inner, PooledTransport | BlockingPooledTransport):
+        return None  # httpx does not reveal the limits of the application's own transport
+    return ClientPool(inner, MAX_CONNECTIONS, get_pool_timeout(request), httpx.PoolTimeout)
 
 
 def _was_sent(error: BaseException) -> bool:

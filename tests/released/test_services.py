@@ -5,6 +5,9 @@ from __future__ import annotations
 import asyncio
 import subprocess
 
+import pytest
+
+from syncpoint import Overloaded, TransactionAborted
 from tests.released.versions import command, environment
 from tests.support.participants.http.services import SECRET, Payments, Shop, serving
 
@@ -35,6 +38,10 @@ with coordinator.blocking, make_server("127.0.0.1", 0, app) as server:
 """
 
 
+async def reject():
+    raise Overloaded("no slot is free")
+
+
 async def test_transaction_passes_through_a_service_of_0_9_0(
     v0_9_0, tmp_path, database, second_database
 ):
@@ -58,3 +65,11 @@ async def test_transaction_passes_through_a_service_of_0_9_0(
                 await shop.call()
                 await shop.call(who="nobody")  # a later call's header has a field that 0.9.0 lacks
             assert shop.balances() == (70, 130)
+
+            # The service of 0.9.0 reads the votes of an overloaded one as a retryable refusal.
+            payments.before = reject
+            shop = Shop(log, (database, second_database), payments, old_url, secrets)
+            with pytest.raises(TransactionAborted, match="no slot is free") as caught:
+                async with shop.coordinator, shop.client, shop.coordinator.transaction():
+                    await shop.call()
+            assert caught.value.retryable

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
+import aiohttp
 import httpx
 import pytest
 from fastapi import FastAPI, Response
 from flask import Flask
 
 from syncpoint import Coordinator, Overloaded, TransactionAborted
+from syncpoint.coordinator.engine.limiter import ConcurrencyLimiter
 from syncpoint.http import Services, TransactionMiddleware, WSGITransactionMiddleware
+from syncpoint.participants.http import transports
 from tests.support.participants.http.services import SECRET, SETTINGS, serving, serving_wsgi
+from tests.support.waiting import until
 
 
 def reject():
@@ -155,3 +160,65 @@ async def test_bug_while_handling_overload_is_not_retryable(tmp_path):
                 await client.post("/")
     assert not caught.value.retryable
     assert responses == [(500, None)]
+
+
+@pytest.mark.parametrize("library", ["httpx", "blocking httpx", "aiohttp"])
+async def test_call_waits_in_the_queue_of_its_client(tmp_path, monkeypatch, library):
+    queued = []
+    acquire = ConcurrencyLimiter.acquire
+
+    def record_wait(limiter, *args):
+        queued.append(args)
+        return acquire(limiter, *args)
+
+    monkeypatch.setattr(ConcurrencyLimiter, "acquire", record_wait)
+    monkeypatch.setattr(transports, "MAX_CONNECTIONS", 1)
+    callee = create_coordinator(tmp_path)
+    app = FastAPI()
+    app.add_middleware(TransactionMiddleware, coordinator=callee, secret=SECRET)
+    calls = []
+    resume = asyncio.Event()
+
+    @app.post("/")
+    async def stall():
+        calls.append(None)
+        await resume.wait()
+
+    async with AsyncExitStack() as stack:
+        enter = stack.enter_async_context
+        await enter(callee)
+        url = await enter(serving(app))
+        services = Services("services", url, secret=SECRET)
+        caller = await enter(create_coordinator(tmp_path, services))
+        if library == "httpx":
+            client = await enter(httpx.AsyncClient(transport=services.transport(), timeout=None))
+        elif library == "aiohttp":
+            connector = aiohttp.TCPConnector(limit=1)
+            middlewares = [services.aiohttp_middleware()]
+            client = await enter(
+                aiohttp.ClientSession(connector=connector, middlewares=middlewares)
+            )
+        else:
+            transport = services.blocking.transport()
+            client = stack.enter_context(httpx.Client(transport=transport, timeout=None))
+
+        def call_blocking():
+            with caller.blocking.transaction():
+                client.post(url)
+
+        async def call():
+            if library == "blocking httpx":
+                await asyncio.to_thread(call_blocking)
+            else:
+                async with caller.transaction():
+                    await client.post(url)
+
+        holder = asyncio.create_task(call())
+        await until(lambda: calls)
+        waiter = asyncio.create_task(call())
+        await until(lambda: queued)
+        assert len(calls) == 1
+        resume.set()
+        await asyncio.gather(holder, waiter)
+        await call()
+    assert len(calls) == 3
