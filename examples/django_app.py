@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 from typing import Any
 
@@ -23,6 +24,7 @@ from syncpoint import (
     IdempotencyKeyConflict,
     LogUnavailable,
     OutcomeUnknown,
+    Overloaded,
     TransactionAborted,
 )
 from syncpoint.django import participant
@@ -120,6 +122,9 @@ class ErrorMiddleware(MiddlewareMixin):
                 return JsonResponse({"error": "this key was used before"}, status=422)
             case OutcomeUnknown():
                 return JsonResponse({"transaction": error.transaction_id}, status=202)
+            case Overloaded():
+                headers = {"Retry-After": str(math.ceil(error.retry_after))}
+                return JsonResponse({"error": "try again"}, status=503, headers=headers)
             case TransactionAborted(retryable=True) | LogUnavailable():  # may quote others' SQL
                 headers = {"Retry-After": "1"}
                 return JsonResponse({"error": "try again"}, status=503, headers=headers)

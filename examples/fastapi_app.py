@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -20,6 +21,7 @@ from syncpoint import (
     IdempotencyKeyConflict,
     LogUnavailable,
     OutcomeUnknown,
+    Overloaded,
     TransactionAborted,
     TransactionError,
 )
@@ -132,6 +134,9 @@ async def handle_error(request: Request, error: TransactionError) -> JSONRespons
         case OutcomeUnknown():
             headers = {"Location": f"/transactions/{error.transaction_id}"}
             return JSONResponse({"transaction": error.transaction_id}, 202, headers)
+        case Overloaded():
+            headers = {"Retry-After": str(math.ceil(error.retry_after))}
+            return JSONResponse({"error": "try again"}, 503, headers)
         case TransactionAborted(retryable=True) | LogUnavailable():  # may quote other users' SQL
             return JSONResponse({"error": "try again"}, 503, {"Retry-After": "1"})
         case TransactionAborted():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 
 from flask import Flask, abort, request
@@ -14,6 +15,7 @@ from syncpoint import (
     IdempotencyKeyConflict,
     LogUnavailable,
     OutcomeUnknown,
+    Overloaded,
     TransactionAborted,
 )
 from syncpoint.postgres import PostgreSQL
@@ -67,6 +69,11 @@ def key_conflict(error: IdempotencyKeyConflict) -> ResponseReturnValue:
 def unknown(error: OutcomeUnknown) -> ResponseReturnValue:
     headers = {"Location": f"/transactions/{error.transaction_id}"}
     return {"transaction": error.transaction_id}, 202, headers
+
+
+@app.errorhandler(Overloaded)
+def overloaded(error: Overloaded) -> ResponseReturnValue:
+    return {"error": "try again"}, 503, {"Retry-After": str(math.ceil(error.retry_after))}
 
 
 @app.errorhandler(TransactionAborted)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Annotated
@@ -15,6 +16,7 @@ from syncpoint import (
     IdempotencyKeyConflict,
     LogUnavailable,
     OutcomeUnknown,
+    Overloaded,
     Sagas,
     TransactionAborted,
     TransactionError,
@@ -90,6 +92,9 @@ async def handle_transaction_error(request: Request, error: TransactionError) ->
     match error:
         case IdempotencyKeyConflict():
             return JSONResponse({"detail": "this key was used for another request"}, 422)
+        case Overloaded():
+            headers = {"Retry-After": str(math.ceil(error.retry_after))}
+            return JSONResponse({"detail": "repeat with the same key"}, 503, headers)
         case OutcomeUnknown() | LogUnavailable() | TransactionAborted(retryable=True):
             return JSONResponse({"detail": "repeat with the same key"}, 503, {"Retry-After": "1"})
     raise error

@@ -6,6 +6,7 @@ in one transaction, and `POST /checkouts` in a saga. See docs/guides/separate-se
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -26,6 +27,7 @@ from syncpoint import (
     LogUnavailable,
     NoSuchSaga,
     OutcomeUnknown,
+    Overloaded,
     SagaCompensated,
     Sagas,
     TransactionError,
@@ -191,6 +193,9 @@ async def handle_error(request: Request, error: Exception) -> JSONResponse:
         return JSONResponse({"transaction": error.transaction_id}, 202)
     if isinstance(error, NoSuchSaga):
         return JSONResponse({"detail": "no such order"}, 404)
+    if isinstance(error, Overloaded):
+        headers = {"Retry-After": str(math.ceil(error.retry_after))}
+        return JSONResponse({"detail": "try again"}, 503, headers)
     busy = isinstance(error, LogUnavailable | httpx.HTTPError) or getattr(error, "retryable", False)
     # The error's message may quote other customers' SQL, so it is not for the client.
     return JSONResponse({"detail": "try again" if busy else "failed"}, 503 if busy else 409)

@@ -99,6 +99,17 @@ async def test_fastapi_endpoint_exception_rolls_back(
     assert response.status_code == 200 and shop.entries() == {"k": 1}
 
 
+async def test_fastapi_overload_is_503_with_its_delay(
+    client: httpx.AsyncClient, example: ModuleType, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def reject() -> None:
+        raise example.Overloaded("no slot is free", retry_after=2.5)
+
+    monkeypatch.setattr(example.ledger, "connection", reject)
+    response = await post(client, "/transfers", "k", "a1", "bob", 1)
+    assert (response.status_code, response.headers["Retry-After"]) == (503, "3")
+
+
 async def test_fastapi_retryable_abort_is_503(
     client: httpx.AsyncClient, example: ModuleType, shop: ExampleDatabases
 ) -> None:
