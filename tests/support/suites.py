@@ -164,6 +164,7 @@ SLOW = (
     "unit/operations/cli/test_auditing.py",
     "unit/operations/server/api/",
     "unit/operations/server/dashboard/",
+    "unit/participants/http/test_overload.py",
     "unit/protocol/test_document.py",
     "unit/protocol/test_rules.py",
     "unit/saga/journal/test_workers.py::test_worker_publishes",

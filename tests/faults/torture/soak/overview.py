@@ -61,7 +61,8 @@ class Expectation(msgspec.Struct, frozen=True):
     def is_over(self, overview: Overview) -> bool:
         if not overview.alerts:
             return overview.healthy
-        return all(alert.matches(*self.lingering) for alert in overview.alerts)
+        # Any stall may reject a few transactions, which this alert counts for five minutes.
+        return all(alert.matches("overloaded", *self.lingering) for alert in overview.alerts)
 
 
 class Visit(msgspec.Struct, frozen=True):
