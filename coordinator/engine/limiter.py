@@ -63,6 +63,13 @@ RESERVE_SECONDS = 60.0
 
 MIN_RETRY_AFTER_SECONDS = 1.0
 
+MAX_PAUSE_SECONDS = 1.0
+PAUSE_FRACTION = 0.02
+"""The part of its time for which a rejected arrival pauses, up to the limit above.
+
+Otherwise a caller that retries in a loop would never yield to the transactions that hold the slots.
+"""
+
 _MEAN_WINDOW = 64
 _MAX_LISTED_HOLDERS = 5
 
@@ -214,7 +221,7 @@ class ConcurrencyLimiter:
         started = slot.since = self.clock()
         if not background:
             slot.wait = Wait(function, started, until)
-            self._ensure_room(slot.wait)
+            await self._ensure_room(slot.wait)
         if self._timer is None:
             self._timer = self._call_at(started, self._suspend_idle_slots)
         if has_connection:
@@ -230,14 +237,16 @@ class ConcurrencyLimiter:
             self._borrowers.discard(slot)
         return slot
 
-    def _ensure_room(self, wait: Wait) -> None:
+    async def _ensure_room(self, wait: Wait) -> None:
         """Raise `Overloaded` if an arrival would wait too long."""
         overload = self.rule.find(wait, wait.started)
         if overload is None:
             return
         held = countOf(self._iter_held(), wait.workload)
         if not overload.has_room(wait, self._queue.count(wait.workload), held):
-            raise self._reject_early(wait, overload)
+            error = self._reject_early(wait, overload)
+            await asyncio.sleep(min(PAUSE_FRACTION * wait.budget, MAX_PAUSE_SECONDS))
+            raise error
 
     def _drop_stale_head(self, workload: str) -> bool:
         """Reject a workload's first waiter if its last can use a slot better. Return whether so."""

@@ -130,8 +130,9 @@ async def test_service_recovers_from_stall(stall: float, attempts: int) -> None:
 async def test_fixed_number_of_callers_is_served_again_after_stall() -> None:
     async def call_repeatedly() -> None:
         while now() < end:
+            started = now()
             await service.request()
-            await asyncio.sleep(0.05)
+            assert now() > started, "a caller that retries in a loop would block the event loop"
 
     async with serve() as service:
         service.stalled_until = now() + 5
