@@ -67,6 +67,7 @@ class StartGate:
             self._shared.newest[self._queue] = self
         loop = asyncio.get_running_loop()
         interruption = asyncio.timeout(None)
+        timer: asyncio.TimerHandle
 
         def check() -> None:
             nonlocal timer
