@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections import deque
 
 import pytest
 
 from syncpoint import Coordinator, Outcome, Overloaded
+from syncpoint.coordinator import coordinator as coordinator_module
 from syncpoint.coordinator.engine import aborts
 from syncpoint.coordinator.log.memory import MemoryLog
+from syncpoint.coordinator.members.memory import MemoryMembership
+from syncpoint.coordinator.stores.base import StoreLimits
 from syncpoint.testing import Memory
 from tests.support.coordinator.offered_load import measure_success_rate
+from tests.support.coordinator.optimistic_store import MemoryStore, MemoryStoreState, OptimisticLog
 from tests.support.virtual_time import virtual_clock
 
 pytestmark = virtual_clock
@@ -119,3 +124,32 @@ async def test_rejected_and_cancelled_commits_abort_and_return_their_turns(coord
     for number in "late", len(calls):
         assert transactions[number].outcome is Outcome.ABORTED
     assert coordinator.engine().log_admission.limiter.in_use == 0
+
+
+@pytest.mark.parametrize("has_key", [False, True])
+async def test_writer_of_a_shared_log_keeps_its_rate_under_overload(monkeypatch, has_key):
+    write = MemoryStore._compare_and_write
+
+    async def write_slowly(*args):
+        await asyncio.sleep(BATCH_SECONDS)
+        return await write(*args)
+
+    async def record(_):
+        key = str(next(numbers)) if has_key else None
+        async with coordinator.transaction(timeout=TIMEOUT, key=key) as transaction:
+            assert transaction.id
+
+    numbers = itertools.count()
+    log = OptimisticLog(MemoryStoreState())
+    limits = StoreLimits(operations=12, counts_every_key=True, concurrency=1)
+    monkeypatch.setattr(MemoryStore, "limits", limits)
+    monkeypatch.setattr(MemoryStore, "_compare_and_write", write_slowly)
+    monkeypatch.setattr(coordinator_module, "open_log", lambda _: (log, MemoryMembership()))
+    monkeypatch.setattr(aborts, "MAX_ABORTS_PER_FLUSH", 1)
+    async with Coordinator("memory:", cluster="shop") as coordinator:
+        coordinator.engine().log_admission.limiter.max_slots = 12
+        started = asyncio.get_running_loop().time()
+        await asyncio.gather(*map(record, range(12)))
+        capacity = 12 / (asyncio.get_running_loop().time() - started)
+        rate = await measure_success_rate(record, rate=int(3 * capacity), seconds=6)
+    assert rate >= 0.8 * capacity
