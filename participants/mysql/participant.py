@@ -170,11 +170,11 @@ class MySQL:
             sqlalchemy = self._load_sqlalchemy(auto_enlist=auto_enlist)
             if not auto_enlist:
                 sqlalchemy.copy_pool(0 if pool_size is _DEFAULT_POOL_SIZE else pool_size)
-            if pool_size is _DEFAULT_POOL_SIZE:
+            if pool_size is _DEFAULT_POOL_SIZE and sqlalchemy.engine is not None:
                 from ..orm.sqlalchemy.sqlalchemy_compat import cap_at_pool_limit
 
                 # More would queue in the engine's pool, which rejects nothing under overload.
-                self._at_once = cap_at_pool_limit(self._engine.pool, pool_size)
+                self._at_once = cap_at_pool_limit(sqlalchemy.engine.pool, pool_size)
         self.blocking = BlockingMySQL(self)
         """The synchronous API."""
 

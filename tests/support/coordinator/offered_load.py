@@ -27,5 +27,5 @@ async def measure_success_rate(
     async with asyncio.TaskGroup() as group:
         for number in range(rate * seconds):
             group.create_task(run(number))
-            await asyncio.sleep(1 / rate)
+            await asyncio.sleep(1 / rate)  # timing: its callers use the virtual clock
     return successes / (seconds / 3)
