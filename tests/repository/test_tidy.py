@@ -33,7 +33,7 @@ ABOVE_THEIR_DIRECTORY = ("coordinator/testing/", "coordinator/cli.py", "coordina
 
 ASSIGNED_BY_PARTICIPANTS = {
     "has_external_connection",
-    *("handled_error", "is_forwarded", "is_interrupted"),  # of a called service
+    *("handled_error", "is_forwarded", "is_interrupted", "overload"),  # of a called service
     "is_over",  # of a conformance trial
     "_state",  # of asyncpg's transactions
 }
