@@ -27,7 +27,6 @@ from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.errors import (
     ConfigurationError,
     LogUnavailable,
-    Overloaded,
     TransactionAborted,
     one_line,
 )
@@ -225,13 +224,14 @@ class CallHandler:
 
     async def _end(self, call: str, status: int, error: BaseException | None) -> str:
         transaction_id, transaction = self._running[call]
+        unknown = await transaction.calls.check_outside_work()
+        if unknown is None:
+            await transaction.detect_overload(error, has_failed=status >= 400)
         # Also without branches, since only a refusal keeps the caller from retrying at once.
-        overload = await _find_overload(transaction, status, error)
+        overload = transaction.overload
         error = overload or error
         if error is None and status >= 400 and transaction.has_branches:
             error = TransactionAborted(f"the service answered {status} after it had begun to work")
-        unknown = await transaction.calls.check_outside_work()
-        transaction.overload = overload if unknown is None else None
         is_temporary = unknown is None and await _is_temporary_response(transaction, status)
         error = unknown or transaction.abort_cause or error
         if error is not None:
@@ -270,7 +270,7 @@ class CallHandler:
         unchanged = transaction.tables.unchanged_branches
         if votes.branches and all(branch.id in unchanged for branch in votes.branches):
             message = msgspec.structs.replace(message, unchanged=True)
-        if overload is not None and unknown is None:
+        if overload is not None:
             message = msgspec.structs.replace(
                 message, retry_after=overload.retry_after, timed_out=overload.timed_out
             )
@@ -416,17 +416,6 @@ async def _is_temporary_response(transaction: CalleeTransaction, status: int) ->
     if error is None or status < 500 or transaction.abort_cause is not None:
         return False
     return await transaction.is_retryable(error)
-
-
-async def _find_overload(
-    transaction: CalleeTransaction, status: int, error: BaseException | None
-) -> Overloaded | None:
-    """Return the rejection that has made the call fail, unless a retry would not help."""
-    handled = transaction.handled_error if status >= 400 else None
-    if (failure := transaction.abort_cause or error or handled) is None:
-        return None
-    overload = next((each for each in walk_causes(failure) if isinstance(each, Overloaded)), None)
-    return overload if overload is not None and await transaction.is_retryable(failure) else None
 
 
 def _is_lock_timeout(error: BaseException) -> bool:
