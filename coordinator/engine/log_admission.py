@@ -8,11 +8,15 @@ until every answer is too late. The surplus waits here instead, under the rule o
 
 from __future__ import annotations
 
+import asyncio
+
 from ..errors import Overloaded
 from .limiter import ConcurrencyLimiter, ConcurrencySlot
 
 MAX_LOG_WRITERS = 500
 """Enough to fill the batches of every kind of log."""
+MAX_KEY_READS = 50
+"""How many rejected callers may read their key at once, so that reads do not delay the writers."""
 
 _REASON = (
     "the process is overloaded: too many other transactions are waiting to register a key or to "
@@ -26,6 +30,7 @@ class LogAdmission:
 
     def __init__(self) -> None:
         self.limiter = ConcurrencyLimiter(MAX_LOG_WRITERS, max_slots=MAX_LOG_WRITERS)
+        self.key_reads = asyncio.Semaphore(MAX_KEY_READS)
 
     def may_be_full(self, running: int) -> bool:
         """Return whether this many transactions could need more turns than there are."""

@@ -8,7 +8,7 @@ from collections import deque
 
 import pytest
 
-from syncpoint import Coordinator, Outcome, Overloaded
+from syncpoint import AlreadyDecided, Coordinator, LogUnavailable, Outcome, Overloaded
 from syncpoint.coordinator import coordinator as coordinator_module
 from syncpoint.coordinator.engine import aborts
 from syncpoint.coordinator.log.memory import MemoryLog
@@ -124,6 +124,32 @@ async def test_rejected_and_cancelled_commits_abort_and_return_their_turns(coord
     for number in "late", len(calls):
         assert transactions[number].outcome is Outcome.ABORTED
     assert coordinator.engine().log_admission.limiter.in_use == 0
+
+
+@pytest.mark.parametrize(
+    ("key", "can_read", "expected"),
+    [
+        ("committed", True, AlreadyDecided),
+        ("committed", False, LogUnavailable),
+        ("new", True, Overloaded),
+    ],
+)
+async def test_rejected_key_is_aborted_only_if_it_has_not_committed(
+    coordinator, key, can_read, expected
+):
+    async def record(key, timeout=60):
+        async with coordinator.transaction(timeout=timeout, key=key):
+            pass
+
+    await record("committed")
+    admission = coordinator.engine().log_admission
+    if not can_read:
+        admission.key_reads = asyncio.Semaphore(0)
+    backlog = asyncio.gather(*(record(f"order-{number}") for number in range(200)))
+    with pytest.raises(expected):
+        await asyncio.create_task(record(key, timeout=TIMEOUT))
+    assert admission.limiter.rejected == 1
+    await backlog
 
 
 @pytest.mark.parametrize("has_key", [False, True])
