@@ -6,6 +6,7 @@ renewal or timely release, and pass to any process that takes the saga over.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -74,10 +75,17 @@ async def take_locks(
     """Acquire a saga's locks. If they are its first step, it may let newer sagas go first."""
     deadline = engine.loop.time() + wait
     taken: list[SagaLock] = []
+    releases: list[asyncio.Task[object]] = []
 
     async def take() -> None:
+        if releases:  # or the run could find that it holds a lock which is about to be released
+            await asyncio.wait(releases)
         seconds = max(deadline - engine.loop.time(), 0.0)
-        taken.append(await acquire_locks(engine, driver.run, names, seconds, driver.is_leaving))
+        taken.append(
+            await acquire_locks(
+                engine, driver.run, names, seconds, driver.is_leaving, releases.append
+            )
+        )
 
     gate = driver.start_gate
     if gate is None or not (wait and gate.is_pending and driver.machine.timers.is_first_turn):
@@ -97,15 +105,17 @@ async def acquire_locks(
     names: Sequence[str],
     wait: float,
     is_leaving: Callable[[], bool] = lambda: False,
+    on_release: Callable[[asyncio.Task[object]], None] = lambda _: None,
 ) -> SagaLock:
     """Acquire locks for a run, which may already hold them. Raises `LockTimeout`.
 
     A failure releases the new locks, unless the run `is_leaving` this process: its next owner may
-    already have found that it holds them.
+    already have found that it holds them. `on_release` gets the tasks that release them.
     """
     deadline = engine.loop.time() + wait
     held = []
     new = []
+    acquisition = None
     try:
         for name in acquire.check_names(names):
             acquisition = acquire.LockAcquisition(
@@ -116,9 +126,11 @@ async def acquire_locks(
             if acquisition.is_new:
                 new.append((name, holder))
     except BaseException:
+        if acquisition is not None and acquisition.undoing is not None:
+            on_release(acquisition.undoing)
         if not is_leaving():
             for name, holder in new:
-                acquire.run_in_background(acquire.release(engine, name, holder))
+                on_release(acquire.run_in_background(acquire.release(engine, name, holder)))
         raise
     return SagaLock(tuple(held))
 

@@ -16,6 +16,8 @@ from syncpoint import (
     Settings,
     Unknown,
 )
+from syncpoint.coordinator.log.memory import MemoryLog
+from syncpoint.saga.worker.concurrency.start_gate import StartGate
 from syncpoint.testing import Memory
 from tests.support.virtual_time import virtual_clock
 
@@ -133,6 +135,44 @@ async def test_overload_of_one_limit_key_holds_no_saga_of_another():
         for handle in [await shop.place.enqueue(-1) for _ in range(8)]:
             await handle.result()
         await load
+
+
+async def test_saga_that_is_held_during_its_claim_keeps_the_lock_afterwards(monkeypatch):
+    coordinator = Coordinator("memory:", cluster="shop")
+    sagas = Sagas(coordinator, service="shop")
+    name_attempt = MemoryLog.name_attempt
+    holds = []
+    intruders = []
+    has_claimed = False
+
+    async def answer_first_claim_late(*args):
+        nonlocal has_claimed
+        state = await name_attempt(*args)
+        if not has_claimed:
+            has_claimed = True
+            holds.append(True)
+            await asyncio.sleep(5)
+        return state
+
+    monkeypatch.setattr(MemoryLog, "name_attempt", answer_first_claim_late)
+    monkeypatch.setattr(StartGate, "_must_be_held", lambda _: bool(holds) and holds.pop())
+
+    @sagas.step(pivot=True)
+    async def reserve() -> None:
+        await asyncio.sleep(10)
+        with suppress(LockTimeout):
+            async with coordinator.lock("stock", wait=0):
+                intruders.append(True)
+
+    @sagas.saga(timeout=60)
+    async def place() -> None:
+        await sagas.lock("stock", wait=30)
+        await reserve()
+
+    async with coordinator:
+        await place()
+    assert has_claimed and not holds
+    assert not intruders
 
 
 @pytest.mark.parametrize("names", [1, 2])
