@@ -1,13 +1,15 @@
 """Measure how long an attempt of background work waits for the slots of the concurrency limiter.
 
-A timeout that such waits have caused says nothing about the work, so it uses up no attempt.
+A timeout that such waits have caused says nothing about the work, so it uses up no attempt. A wait
+behind the attempt's own transactions is no excuse, because every repeat would have it too.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Sequence
 from contextvars import ContextVar
+from weakref import WeakValueDictionary
 
 MIN_WAITED_FRACTION = 0.1
 """Shorter waits are common in a busy process, and do not excuse an attempt that hangs."""
@@ -22,9 +24,15 @@ class SlotWaitMeter:
 
     def __init__(self, started: float) -> None:
         self._started = started
+        self.transactions: WeakValueDictionary[str, object] = WeakValueDictionary()
+        """The attempt's transactions that have asked for a slot, by id."""
 
-    async def measure(self, wait: Awaitable[None]) -> None:
-        """Await a transaction's wait for its slot."""
+    async def measure(self, wait: Awaitable[None], holders: Sequence[tuple[str, float]]) -> None:
+        """Await a transaction's wait for its slot, given the limiter's `holders`."""
+        own = sum(name in self.transactions for name, _ in holders)
+        if 2 * own > len(holders):
+            await wait
+            return
         clock = asyncio.get_running_loop().time
         if not self._waiters:
             self._waiting_since = clock()

@@ -151,6 +151,27 @@ async def test_step_that_hangs_after_a_short_wait_is_parked():
             await order()
 
 
+async def test_step_that_only_waits_for_its_own_transactions_is_parked():
+    process = Process()
+    attempts = []
+
+    @process.sagas.step(harmless=True, attempts=1, timeout=5)
+    async def reserve() -> None:
+        attempts.append(True)
+        async with asyncio.TaskGroup() as group:
+            for _ in range(30):
+                group.create_task(process.transact(0.3))
+
+    @process.sagas.saga
+    async def order() -> None:
+        await reserve()
+
+    async with process.coordinator, asyncio.timeout(60):
+        with pytest.raises(TransactionError, match="parked"):
+            await order()
+    assert len(attempts) == 1
+
+
 async def test_step_that_calls_an_overloaded_service_uses_no_attempt():
     process = Process()
     rejections = [Overloaded("stock cannot commit") for _ in range(3)]
