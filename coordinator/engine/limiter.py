@@ -265,7 +265,7 @@ class ConcurrencyLimiter:
     def _reject_early(self, wait: Wait, overload: Overload) -> Overloaded:
         """Record a rejection, and return its error."""
         self.rejected += 1
-        self.rule.note_failure(wait, self.clock())
+        overload.note_rejection(wait, self._queue.count(wait.workload), self.clock())
         return Overloaded(
             f"the process is overloaded: too little of the remaining {wait.budget:.3g} s would be "
             "left after waiting for a transaction slot. Retry later, start fewer transactions at "
@@ -281,8 +281,9 @@ class ConcurrencyLimiter:
             self.rule.note_failure(wait, now)
         if self.rule.overloads:
             self.rule.note_service(slot.workload, now - slot.acquired_at, now)
-            if not self._queue.count(slot.workload) and slot.workload not in self._iter_held():
-                self.rule.note_idle(slot.workload)
+            waiting = self._queue.count(slot.workload)
+            is_idle = not waiting and slot.workload not in self._iter_held()
+            self.rule.note_queue(slot.workload, waiting, now, is_idle=is_idle)
         self._admit_waiters()
 
     @property

@@ -7,6 +7,9 @@ rejected without evidence: work that has waited long must first miss its deadlin
 Its workload is then *overloaded*, and a waiter may spend half of its spare time in the queue. An
 arrival that would wait longer is rejected at once. Adaptive LIFO would need no estimate, but it
 starves some of a fixed number of callers, whose timeouts then prolong the overload indefinitely.
+
+Such callers can prolong it with their rejections too, although all would finish in time. So after a
+while without a miss, a *probe* allows longer waits. If it rejects nobody, the overload ends.
 """
 
 from __future__ import annotations
@@ -18,7 +21,13 @@ LONG_WAIT_FRACTION = 0.2
 MAX_WAIT_FRACTION = 0.5
 """The part of its spare time that a waiter of an overloaded workload may spend in the queue."""
 QUIET_FRACTION = 0.25
-"""An overload ends after this part of its budget has passed without a rejection or a miss."""
+"""The part of its budget for which an overload lasts at least, after a rejection or a miss."""
+DRAINED_FRACTION = 0.7
+"""A queue drains if it has shrunk to this part of its length at the last rejection."""
+PROBE_WAIT_FRACTION = 0.9
+"""Replaces `MAX_WAIT_FRACTION` during a probe."""
+PROBE_PERIOD = 5
+"""Counted from the last miss, the last of every so many budgets is a probe."""
 BUDGET_TOLERANCE = 1.1
 """Budgets within this factor count as equal, since work with one timeout arrives at varied ages."""
 
@@ -40,13 +49,13 @@ class OverloadRule:
         return overload if wait.budget <= overload.budget * BUDGET_TOLERANCE else None
 
     def note_failure(self, wait: Wait, now: float) -> None:
-        """Begin or prolong an overload, because a waiter was rejected or missed its deadline."""
+        """Begin or prolong an overload, because a waiter has missed its deadline."""
         overload = self.overloads.get(wait.workload)
         if overload is None or now >= overload.ends_at:
             overload = self.overloads[wait.workload] = Overload(wait.budget)
         if wait.budget * BUDGET_TOLERANCE >= overload.budget:
             overload.budget = max(overload.budget, wait.budget)
-            overload.ends_at = now + QUIET_FRACTION * overload.budget
+            overload.note_miss(now)
 
     def note_service(self, workload: str, seconds: float, now: float) -> None:
         """Record for how long some work held the resource, and forget overloads that have ended."""
@@ -54,9 +63,11 @@ class OverloadRule:
         if (overload := self.overloads.get(workload)) is not None:
             overload.add_sample(seconds)
 
-    def note_idle(self, workload: str) -> None:
-        """End the overload of a workload that neither waits for the resource nor holds it."""
-        self.overloads.pop(workload, None)
+    def note_queue(self, workload: str, waiting: int, now: float, *, is_idle: bool) -> None:
+        """End the overload of a workload whose queue drains, or that neither waits nor holds."""
+        overload = self.overloads.get(workload)
+        if overload is not None and (is_idle or overload.is_draining(waiting, now)):
+            del self.overloads[workload]
 
 
 class Wait(msgspec.Struct, frozen=True):
@@ -85,6 +96,33 @@ class Overload:
         self.ends_at = 0.0
         self._mean_service = 0.0
         self._samples = 0
+        self._missed_at = 0.0
+        self._failed_at = 0.0
+        self._waiting_at_rejection = 0
+        self._wait_fraction = MAX_WAIT_FRACTION
+
+    def note_miss(self, now: float) -> None:
+        """Prolong the overload, and end any probe."""
+        self._missed_at = self._failed_at = now
+        self._wait_fraction = MAX_WAIT_FRACTION
+        self.ends_at = max(self.ends_at, now + QUIET_FRACTION * self.budget)
+
+    def note_rejection(self, wait: Wait, waiting: int, now: float) -> None:
+        """Prolong the overload by a whole budget, since a shortened queue takes time to refill."""
+        if wait.budget * BUDGET_TOLERANCE < self.budget or self.budget <= 0:
+            return
+        self._failed_at = now
+        self._waiting_at_rejection = waiting
+        self.ends_at = now + self.budget
+        is_probe = (now - self._missed_at) / self.budget % PROBE_PERIOD >= PROBE_PERIOD - 1
+        self._wait_fraction = PROBE_WAIT_FRACTION if is_probe else MAX_WAIT_FRACTION
+
+    def is_draining(self, waiting: int, now: float) -> bool:
+        """Return whether nothing has failed for a while, and the queue has shrunk meanwhile."""
+        is_quiet = now - self._failed_at >= max(
+            QUIET_FRACTION * self.budget, 2 * self._mean_service
+        )
+        return is_quiet and waiting <= DRAINED_FRACTION * self._waiting_at_rejection
 
     def add_sample(self, seconds: float) -> None:
         self._samples = min(self._samples + 1, _MEAN_WINDOW)
@@ -92,7 +130,7 @@ class Overload:
 
     def compute_max_wait(self, wait: Wait) -> float:
         """Return the seconds after which a waiter is unlikely to finish."""
-        return MAX_WAIT_FRACTION * max(wait.budget - self._mean_service, 0.0)
+        return self._wait_fraction * max(wait.budget - self._mean_service, 0.0)
 
     def has_room(self, wait: Wait, ahead: int, servers: int) -> bool:
         """Return whether an arrival can wait for `ahead` others, served `servers` at a time."""

@@ -14,7 +14,7 @@ from syncpoint import Coordinator, Overloaded, TransactionAborted
 from syncpoint.coordinator.runtime.workloads import running_as
 from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.participants.memory import Memory
-from tests.support.virtual_time import virtual_clock
+from tests.support.virtual_time import VirtualLoop, virtual_clock
 
 pytestmark = virtual_clock
 
@@ -116,6 +116,28 @@ async def test_overload_commits_near_capacity_with_varied_work(
     assert service.measure_rate(start + 5 * TIMEOUT, start + 20 * TIMEOUT) >= 0.8 * SLOTS / mean
 
 
+@pytest.mark.parametrize("seconds", [1.0, 1.4])
+async def test_overload_lasts_while_its_queue_refills(seconds: float) -> None:
+    capacity = SLOTS / seconds
+    async with serve(lambda: seconds) as service:
+        start = now()
+        await service.offer(2 * capacity, 15 * TIMEOUT)
+    assert service.measure_rate(start + 3 * TIMEOUT, start + 15 * TIMEOUT) >= 0.9 * capacity
+    assert median(service.rejection_delays) <= 0.2 * TIMEOUT
+
+
+async def test_overload_outlasts_pause_of_event_loop() -> None:
+    loop = asyncio.get_running_loop()
+    assert isinstance(loop, VirtualLoop)
+    async with serve() as service:
+        surge = asyncio.create_task(service.offer(4 * CAPACITY, 6 * TIMEOUT))
+        await asyncio.sleep(3 * TIMEOUT)
+        loop.skip(0.3 * TIMEOUT)
+        service.rejection_delays.clear()
+        await surge
+    assert sum(delay > 0.2 * TIMEOUT for delay in service.rejection_delays) <= CAPACITY * TIMEOUT
+
+
 @pytest.mark.parametrize("attempts", [1, 3, 100])
 @pytest.mark.parametrize("stall", [8, 20])
 async def test_service_recovers_from_stall(stall: float, attempts: int) -> None:
@@ -127,7 +149,10 @@ async def test_service_recovers_from_stall(stall: float, attempts: int) -> None:
     assert service.measure_rate(recovered, recovered + 5 * TIMEOUT) >= 0.95 * rate
 
 
-async def test_fixed_number_of_callers_is_served_again_after_stall() -> None:
+@pytest.mark.parametrize(("per_slot", "timeouts"), [(4, 5), (6, 7)])
+async def test_fixed_number_of_callers_is_served_again_after_stall(
+    per_slot: int, timeouts: int
+) -> None:
     async def call_repeatedly() -> None:
         while now() < end:
             started = now()
@@ -137,8 +162,8 @@ async def test_fixed_number_of_callers_is_served_again_after_stall() -> None:
     async with serve() as service:
         service.stalled_until = now() + 5
         end = service.stalled_until + 10 * TIMEOUT
-        callers = asyncio.gather(*(call_repeatedly() for _ in range(4 * SLOTS)))
-        await asyncio.sleep(5 + 5 * TIMEOUT)
+        callers = asyncio.gather(*(call_repeatedly() for _ in range(per_slot * SLOTS)))
+        await asyncio.sleep(5 + timeouts * TIMEOUT)
         assert service.failures
         service.failures.clear()
         await callers
@@ -171,6 +196,16 @@ async def test_burst_succeeds_right_after_overload() -> None:
         await service.offer(4 * CAPACITY, 3 * TIMEOUT)
         service.failures.clear()
         await service.burst(7 * SLOTS)
+    assert not service.failures
+
+
+async def test_burst_succeeds_after_overload_while_other_requests_continue() -> None:
+    async with serve() as service:
+        steady = asyncio.create_task(service.offer(0.3 * CAPACITY, 5 * TIMEOUT))
+        await service.offer(4 * CAPACITY, 3 * TIMEOUT)
+        service.failures.clear()
+        await service.burst(5 * SLOTS)
+        await steady
     assert not service.failures
 
 
