@@ -44,7 +44,7 @@ from typing import Generic, Protocol, TypeVar, cast
 from ..errors import Overloaded
 from ..runtime.scheduling import bind_clock, get_deadline_timer
 from ..runtime.workloads import background_workload, count_reserve
-from .overload import Overload, OverloadRule, Wait
+from .overload import Overload, OverloadRule, QueueWait
 
 MIN_IDLE_SECONDS = 0.005
 MAX_IDLE_SECONDS = 0.5
@@ -220,7 +220,7 @@ class ConcurrencyLimiter:
             self._keep_reserve()
         started = slot.since = self.clock()
         if not background:
-            slot.wait = Wait(function, started, until)
+            slot.wait = QueueWait(function, started, until)
             await self._ensure_room(slot.wait)
         if self._timer is None:
             self._timer = self._call_at(started, self._suspend_idle_slots)
@@ -237,7 +237,7 @@ class ConcurrencyLimiter:
             self._borrowers.discard(slot)
         return slot
 
-    async def _ensure_room(self, wait: Wait) -> None:
+    async def _ensure_room(self, wait: QueueWait) -> None:
         """Raise `Overloaded` if an arrival would wait too long."""
         overload = self.rule.find(wait, wait.started)
         if overload is None:
@@ -262,7 +262,7 @@ class ConcurrencyLimiter:
         self._queue.drop_first(workload, now, partial(self._reject_early, first.wait, overload))
         return True
 
-    def _reject_early(self, wait: Wait, overload: Overload) -> Overloaded:
+    def _reject_early(self, wait: QueueWait, overload: Overload) -> Overloaded:
         """Record a rejection, and return its error."""
         self.rejected += 1
         overload.note_rejection(wait, self._queue.count(wait.workload), self.clock())
@@ -449,7 +449,7 @@ class ConcurrencySlot:
         """The number of statements in progress."""
         self.since = 0.0
         """When it last began to wait, to run statements or to idle, in loop time."""
-        self.wait: Wait | None = None
+        self.wait: QueueWait | None = None
         """Its wait in the queue, if it had one that the overload rule may limit."""
 
     def busy(self, now: float | None = None) -> None:

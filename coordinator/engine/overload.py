@@ -41,14 +41,14 @@ class OverloadRule:
         self.overloads: dict[str, Overload] = {}
         """Read-only for other classes. While it is empty, only misses need to be reported."""
 
-    def find(self, wait: Wait, now: float) -> Overload | None:
+    def find(self, wait: QueueWait, now: float) -> Overload | None:
         """Return the overload that limits this wait. A longer timeout may outlast the queue."""
         overload = self.overloads.get(wait.workload)
         if overload is None or now >= overload.ends_at:
             return None
         return overload if wait.budget <= overload.budget * BUDGET_TOLERANCE else None
 
-    def note_failure(self, wait: Wait, now: float) -> None:
+    def note_failure(self, wait: QueueWait, now: float) -> None:
         """Begin or prolong an overload, because a waiter has missed its deadline."""
         overload = self.overloads.get(wait.workload)
         if overload is None or now >= overload.ends_at:
@@ -70,7 +70,7 @@ class OverloadRule:
             del self.overloads[workload]
 
 
-class Wait(msgspec.Struct, frozen=True):
+class QueueWait(msgspec.Struct, frozen=True):
     """One wait in the queue. The work itself must also end by `deadline`."""
 
     workload: str
@@ -107,7 +107,7 @@ class Overload:
         self._wait_fraction = MAX_WAIT_FRACTION
         self.ends_at = max(self.ends_at, now + QUIET_FRACTION * self.budget)
 
-    def note_rejection(self, wait: Wait, waiting: int, now: float) -> None:
+    def note_rejection(self, wait: QueueWait, waiting: int, now: float) -> None:
         """Prolong the overload by a whole budget, since a shortened queue takes time to refill."""
         if wait.budget * BUDGET_TOLERANCE < self.budget or self.budget <= 0:
             return
@@ -128,14 +128,14 @@ class Overload:
         self._samples = min(self._samples + 1, _MEAN_WINDOW)
         self._mean_service += (min(seconds, self.budget) - self._mean_service) / self._samples
 
-    def compute_max_wait(self, wait: Wait) -> float:
+    def compute_max_wait(self, wait: QueueWait) -> float:
         """Return the seconds after which a waiter is unlikely to finish."""
         return self._wait_fraction * max(wait.budget - self._mean_service, 0.0)
 
-    def has_room(self, wait: Wait, ahead: int, servers: int) -> bool:
+    def has_room(self, wait: QueueWait, ahead: int, servers: int) -> bool:
         """Return whether an arrival can wait for `ahead` others, served `servers` at a time."""
         return ahead * self._mean_service <= self.compute_max_wait(wait) * max(servers, 1)
 
-    def is_stale(self, wait: Wait, now: float) -> bool:
+    def is_stale(self, wait: QueueWait, now: float) -> bool:
         """Return whether a waiter has waited too long."""
         return now - wait.started > self.compute_max_wait(wait)

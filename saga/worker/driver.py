@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 from msgspec.structs import replace
 
 from syncpoint.coordinator import tracing
-from syncpoint.coordinator.engine.overload import Wait
+from syncpoint.coordinator.engine.overload import QueueWait
 from syncpoint.coordinator.errors import (
     LogFull,
     LogUnavailable,
@@ -162,7 +162,7 @@ class SagaDriver:
         self.start_gate: StartGate | None = None
         if saga.timeout is not None:
             started = started_ms / 1000
-            self.start_gate = StartGate(host, Wait(saga.name, started, started + saga.timeout))
+            self.start_gate = StartGate(host, QueueWait(saga.name, started, started + saga.timeout))
         self.created_at = host.transactions.loop.time()
         self.is_stopped = False
         self.is_started_directly = False

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable
 from math import inf
 from typing import TYPE_CHECKING
 
-from syncpoint.coordinator.engine.overload import OverloadRule, Wait
+from syncpoint.coordinator.engine.overload import OverloadRule, QueueWait
 
 from .backlog import MAX_UNCOUNTED_WAITERS
 
@@ -33,7 +33,7 @@ class StartGate:
     Used on the coordinator's event loop. Times are seconds on the worker's clock.
     """
 
-    def __init__(self, host: SagaEngine, wait: Wait) -> None:
+    def __init__(self, host: SagaEngine, wait: QueueWait) -> None:
         self._host = host
         self._shared = host.saga_overloads
         self._wait = wait
