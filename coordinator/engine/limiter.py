@@ -240,13 +240,20 @@ class ConcurrencyLimiter:
     async def _ensure_room(self, wait: QueueWait) -> None:
         """Raise `Overloaded` if an arrival would wait too long."""
         overload = self.rule.find(wait, wait.started)
-        if overload is None:
+        if overload is None or self._is_backlog_stale(wait, overload):
             return
         held = countOf(self._iter_held(), wait.workload)
         if not overload.has_room(wait, self._queue.count(wait.workload), held):
             error = self._reject_early(wait, overload)
             await asyncio.sleep(min(PAUSE_FRACTION * wait.budget, MAX_PAUSE_SECONDS))
             raise error
+
+    def _is_backlog_stale(self, arrival: QueueWait, overload: Overload) -> bool:
+        """Return whether even the last waiter has waited too long, and so yields to an arrival."""
+        if not self._queue.count(arrival.workload):
+            return False
+        _, last = self._queue.get_ends(arrival.workload)
+        return last.wait is not None and overload.is_stale(last.wait, arrival.started)
 
     def _drop_stale_head(self, workload: str) -> bool:
         """Reject a workload's first waiter if its last can use a slot better. Return whether so."""

@@ -126,6 +126,16 @@ async def test_overload_lasts_while_its_queue_refills(seconds: float) -> None:
     assert median(service.rejection_delays) <= 0.2 * TIMEOUT
 
 
+async def test_stale_backlog_does_not_keep_fresh_work_out() -> None:
+    async with serve() as service, asyncio.TaskGroup() as group:
+        group.create_task(service.burst(100))
+        await asyncio.sleep(1)
+        group.create_task(service.burst(100))
+        await asyncio.sleep(TIMEOUT - 0.5)
+        assert service.failures
+        await service.coordinator.transactional(timeout=TIMEOUT, name="pay")(service.work)()
+
+
 async def test_overload_outlasts_pause_of_event_loop() -> None:
     loop = asyncio.get_running_loop()
     assert isinstance(loop, VirtualLoop)

@@ -40,7 +40,7 @@ INTERNAL = {
     *("_AccessRevoked", "LRAOwnershipLost", "LRARequestError", "PermanentFailure", "QueryFailed"),
     *("OperationAlreadyFinished", "AlreadyApplied", "_ForceRollback", "RetryAbandoned"),
     *("_RollbackRequested", "ClientFailed", "BatchFailed", "RecordFailed", "CommitInDoubt"),
-    *("_RequestUnanswered", "PositionChanged", "_UnsupportedType"),
+    *("_RequestUnanswered", "PositionChanged", "_UnsupportedType", "_OmittedFields"),
     *("HorizonPassed", "RevisionUnavailable", "EtcdError", "_GuardFailed", "TransactionConflict"),
     *("ReadFailed", "_AddressError", "UnsupportedClass", "CodecError", "UnknownToThisCode"),
     *("CallRejected", "InvalidMessage", "BrokerConnectionLost", "UnsupportedApiVersion"),
