@@ -26,6 +26,8 @@ for those that hold none.
 
 When a workload's queue is too long for its deadlines, `overload.py` chooses the waiters to reject.
 Background workloads limit their own concurrency, and are never rejected before their deadline.
+A transaction that returns during an overload, as for its second call to a service, goes first.
+Otherwise its earlier wait would always leave it too little time for another.
 """
 
 from __future__ import annotations
@@ -221,7 +223,11 @@ class ConcurrencyLimiter:
         started = slot.since = self.clock()
         if not background:
             slot.wait = QueueWait(function, started, until)
-            await self._ensure_room(slot.wait)
+            overload = self.rule.find(slot.wait, started)
+            if overload is not None:
+                slot.goes_first = name in overload.served
+                if not slot.goes_first:
+                    await self._ensure_room(slot.wait, overload)
         if self._timer is None:
             self._timer = self._call_at(started, self._suspend_idle_slots)
         if has_connection:
@@ -237,10 +243,9 @@ class ConcurrencyLimiter:
             self._borrowers.discard(slot)
         return slot
 
-    async def _ensure_room(self, wait: QueueWait) -> None:
+    async def _ensure_room(self, wait: QueueWait, overload: Overload) -> None:
         """Raise `Overloaded` if an arrival would wait too long."""
-        overload = self.rule.find(wait, wait.started)
-        if overload is None or self._is_backlog_stale(wait, overload):
+        if self._is_backlog_stale(wait, overload):
             return
         held = countOf(self._iter_held(), wait.workload)
         if not overload.has_room(wait, self._queue.count(wait.workload), held):
@@ -288,6 +293,8 @@ class ConcurrencyLimiter:
             self.rule.note_failure(wait, now)
         if self.rule.overloads:
             self.rule.note_service(slot.workload, now - slot.acquired_at, now)
+            if slot.name and (overload := self.rule.overloads.get(slot.workload)) is not None:
+                overload.note_served(slot.name, now)
             waiting = self._queue.count(slot.workload)
             is_idle = not waiting and slot.workload not in self._iter_held()
             self.rule.note_queue(slot.workload, waiting, now, is_idle=is_idle)
@@ -437,6 +444,7 @@ class ConcurrencySlot:
     __slots__ = (
         "_limiter",
         "acquired_at",
+        "goes_first",
         "is_suspended",
         "name",
         "running",
@@ -458,6 +466,8 @@ class ConcurrencySlot:
         """When it last began to wait, to run statements or to idle, in loop time."""
         self.wait: QueueWait | None = None
         """Its wait in the queue, if it had one that the overload rule may limit."""
+        self.goes_first = False
+        """True if it passes the other waiters of its workload."""
 
     def busy(self, now: float | None = None) -> None:
         """Note the start of a statement, reactivating a suspended slot without waiting.
@@ -615,7 +625,10 @@ class _SlotQueue(WaitQueue[ConcurrencySlot]):
 
     def _add(self, waiter: asyncio.Future[None], item: ConcurrencySlot) -> None:
         super()._add(waiter, item)
-        self._workloads.setdefault(item.workload, {})[waiter] = None
+        if item.goes_first:
+            self._workloads[item.workload] = {waiter: None} | self._workloads.get(item.workload, {})
+        else:
+            self._workloads.setdefault(item.workload, {})[waiter] = None
 
     def _remove(self, waiter: asyncio.Future[None]) -> ConcurrencySlot:
         slot = super()._remove(waiter)

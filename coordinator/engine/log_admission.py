@@ -43,7 +43,8 @@ class LogAdmission:
             Overloaded: No turn came in time to finish by `deadline`, in loop time.
         """
         try:
-            return await self.limiter.acquire(function, deadline, function)
+            # Without a name, no writer counts as one that returns, and goes first.
+            return await self.limiter.acquire("", deadline, function)
         except Overloaded as error:
             raise Overloaded(_REASON, retry_after=error.retry_after) from None
         except TimeoutError:

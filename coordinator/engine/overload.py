@@ -14,6 +14,8 @@ while without a miss, a *probe* allows longer waits. If it rejects nobody, the o
 
 from __future__ import annotations
 
+from collections import OrderedDict
+
 import msgspec
 
 LONG_WAIT_FRACTION = 0.2
@@ -99,6 +101,8 @@ class Overload:
         self._missed_at = 0.0
         self._failed_at = 0.0
         self._waiting_at_rejection = 0
+        self.served: OrderedDict[str, float] = OrderedDict()
+        """When each recent user of the resource released it. Read-only for other classes."""
         self._wait_fraction = MAX_WAIT_FRACTION
 
     def note_miss(self, now: float) -> None:
@@ -116,6 +120,13 @@ class Overload:
         self.ends_at = now + self.budget
         is_probe = (now - self._missed_at) / self.budget % PROBE_PERIOD >= PROBE_PERIOD - 1
         self._wait_fraction = PROBE_WAIT_FRACTION if is_probe else MAX_WAIT_FRACTION
+
+    def note_served(self, name: str, now: float) -> None:
+        """Remember for one budget that a transaction has used the resource."""
+        self.served[name] = now
+        self.served.move_to_end(name)
+        while self.served and next(iter(self.served.values())) < now - self.budget:
+            self.served.popitem(last=False)
 
     def is_draining(self, waiting: int, now: float) -> bool:
         """Return whether nothing has failed for a while, and the queue has shrunk meanwhile."""

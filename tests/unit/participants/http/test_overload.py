@@ -35,6 +35,7 @@ class Deployment:
 
     def __init__(self, monkeypatch):
         self.seconds = 0.4
+        self.calls = 1
         self.uses_slot = True
         self.resume = asyncio.Event()
         self.resume.set()
@@ -58,7 +59,7 @@ class Deployment:
     @property
     def capacity(self):
         slots = SLOTS if self.uses_slot else MAX_CONNECTIONS
-        return slots / self.seconds
+        return slots / self.seconds / self.calls
 
     async def _serve(self, scope, receive, send):
         async with self.callee.transaction() as transaction:
@@ -84,7 +85,8 @@ class Deployment:
         return response.status_code, response.headers, (await response.aread()).decode()
 
     async def pay(self, **options):
-        (await self.client.post("/", **options)).raise_for_status()
+        for _ in range(self.calls):
+            (await self.client.post("/", **options)).raise_for_status()
 
     async def offer(self, load, seconds, attempts):
         """Start transactions at `load` times the capacity, and wait until all have ended."""
@@ -135,6 +137,15 @@ async def test_overloaded_service_keeps_committing(deployment, has_pool, attempt
     await deployment.offer(4, 18, attempts)
     assert deployment.measure_share(12, 18) >= 0.8
     assert statistics.median(deployment.rejections) <= 0.2 * TIMEOUT
+
+
+@pytest.mark.parametrize(("uses_slot", "calls"), [(True, 2), (False, 2), (False, 3)])
+async def test_transactions_with_several_calls_keep_committing(deployment, uses_slot, calls):
+    deployment.calls = calls
+    deployment.uses_slot = uses_slot
+    deployment.seconds = 0.2 if uses_slot else 0.5
+    await deployment.offer(3, 18, attempts=1)
+    assert deployment.measure_share(9, 18) >= 0.7
 
 
 async def test_service_recovers_from_a_stall_despite_retries(deployment):
