@@ -425,6 +425,9 @@ class Frame:
     def on_enlist(self, node, _):
         handle = self.find_handle(node)
         self.transaction.unenlisted.discard(handle)
+        # Such a session cannot be enlisted, so it still holds its record after the abort.
+        if any(each.kind == "plain record" for each in handle.list_effects(State.SENT)):
+            self.model.grounds.add(Ground.UNCOMMITTED_RECORD)
         with self.using(handle, flushes=False):
             yield
         handle.enlisted_in = self.transaction
