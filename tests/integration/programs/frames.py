@@ -297,7 +297,11 @@ class Frame:
         self.model.effects.append(effect)
         was_late = self.is_late
         for savepoint in self.enclosing_savepoints:  # its task may have outlasted the block
-            if savepoint.has_ended and savepoint.is_rolled_back and not was_late:
+            if not (savepoint.has_ended and savepoint.is_rolled_back):
+                continue
+            if was_late:  # it may still precede the commit, and then aborts it
+                self.model.grounds.add(Ground.SAVEPOINT)
+            else:
                 effect.is_revoked = True
                 effect.circumstances.add(Circumstance.IN_SAVEPOINT)
         self.check_lateness(effect)
