@@ -122,7 +122,7 @@ PLANTED = (
     (r'\("participant", "why"\)', '("participant", "cause")', "syncpoint_needs_person was"),
     (r'"syncpoint\.keys"', '"syncpoint.key"', "log events syncpoint.keys is gone"),
     (r'"no-beat"', '"no-heartbeat"', "log events syncpoint.engine no-beat is gone"),
-    (r"\bflaw\b", "defect", 'log events syncpoint.log old-etcd has no "flaw"'),
+    (r"\bopen_in\b", "seen_in", 'log events syncpoint.recovery seen has no "open_in"'),
     (r"\bSYNCPOINT_CONFIG\b", "SYNCPOINT_FILE", 'variables has no "SYNCPOINT_CONFIG"'),
     (r"Provides-Extra: otel", "Provides-Extra: trace", 'installed extras has no "otel"'),
 )
