@@ -165,7 +165,8 @@ def test_tenants_keep_order(app, is_shared):
     for tenant in tenants:
         query(app.admin_url, f"CREATE SCHEMA {tenant} AUTHORIZATION {app.role}")
         path = f"{tenant},public".replace('"', "%22")
-        app.configure(ledger=f"{app.url}?options=-csearch_path%3D{path}")
+        tenant_url = f"{app.url}?options=-csearch_path%3D{path}"
+        app.configure(ledger=tenant_url)
         assert app.apply() == 0
 
         async def update(shop, status, tenant=tenant):
@@ -177,7 +178,8 @@ def test_tenants_keep_order(app, is_shared):
                 await session.execute(text("SET LOCAL search_path = public"))
                 await session.commit()
 
-        app.race(update)
+        # A tenant with its own outbox needs participants that find it.
+        app.race(update, url=app.url if is_shared else tenant_url)
 
     if is_shared:
         assert "birch.syncpoint_outbox" not in list_tables(app.admin_url)
