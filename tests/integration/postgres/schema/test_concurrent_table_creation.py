@@ -10,6 +10,7 @@ import pytest
 
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.kafka.outbox import outbox
+from syncpoint.participants.kafka.outbox.table import ORDERED_DEFINITION
 from syncpoint.participants.postgres.sql import barrier_table, fence_table
 from tests.support.participants.kafka.outbox import Shop
 from tests.support.servers.postgres import query
@@ -36,7 +37,7 @@ async def test_create_returns_false_after_losing_race(database, kind):
             stack.push_async_callback(shop.ledger.close)
             create = getattr(shop.ledger, kind).create
         with psycopg.connect(database) as rival:
-            rival.execute(table.CREATE)
+            rival.execute(ORDERED_DEFINITION.create_sql if kind == "outbox" else table.CREATE)
             creating = asyncio.create_task(create())
             await until(lambda: creating.done() or query(database, BLOCKED))
         assert await creating is False
