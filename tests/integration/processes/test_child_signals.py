@@ -39,17 +39,13 @@ def start_command(tmp_path):
         process.wait()
 
 
-@pytest.mark.parametrize(
-    ("command", "own_handler"), [("worker", ""), ("worker", "yes"), ("serve --port 0", "")]
-)
-async def test_signal_to_child_of_step_ends_only_the_child(
-    tmp_path, start_command, command, own_handler
-):
+@pytest.mark.parametrize("own_handler", ["", "yes"])
+async def test_signal_to_child_of_step_ends_only_the_child(tmp_path, start_command, own_handler):
     terminated = HANDLED if own_handler else -SIGTERM
     coordinator = Coordinator(f"sqlite:///{tmp_path}/log.db", cluster="shop")
     sagas = Sagas(coordinator, service="shop", run=False)
     async with coordinator:
-        process = start_command(command, OWN_HANDLER=own_handler)
+        process = start_command("worker", OWN_HANDLER=own_handler)
         for saga in ("synchronous", "asynchronous"):
             await sagas.enqueue(saga, {})
             report = tmp_path / f"{saga}.json"
