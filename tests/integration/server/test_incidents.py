@@ -37,6 +37,7 @@ pytestmark = pytest.mark.timeout(400)  # browsers are slow on a busy machine
 
 ORDER = "order-1042"
 QUERY = f"UPDATE account SET balance = balance + 1 WHERE id = {ACCOUNT}"
+MASKED_QUERY = "UPDATE account SET balance = balance + *** WHERE id = ***"
 
 
 @pytest.fixture
@@ -251,7 +252,7 @@ def test_incident_of_in_doubt_branch_ends_with_blocked_session_proceeding(
             expect(row).to_contain_text(name)
             expect(row.locator("td").nth(1)).to_contain_text("prepared")
             expect(row.locator("dt:text-is('Log record') + dd")).to_have_text("nothing")
-        expect(page.locator("code", has_text=QUERY)).to_be_visible()
+        expect(page.locator("code", has_text=MASKED_QUERY)).to_be_visible()
         assert not blocked.done()
 
         for database in stage.databases:
