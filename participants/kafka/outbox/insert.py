@@ -7,6 +7,7 @@ from typing import Any
 from zlib import crc32
 
 from syncpoint.coordinator.model import TransactionId, id_time_ms
+from syncpoint.coordinator.stores.postgresql.quoting import ascii_text
 
 from ..producer.records import KafkaRecord
 from .table import TABLE
@@ -32,8 +33,9 @@ def build_insert(
     WHERE clause can be appended to the statement.
     """
     columns = "participant, topic, partition"
-    selected = "%s, %s, %s::int"
-    parameters: list[Any] = [participant, topic, partition]
+    # A constant is cheaper, but each topic would then need its own prepared statement.
+    selected = f"{ascii_text(participant)}, %s, %s"
+    parameters: list[Any] = [topic, partition]
     if ordered:
         columns += ", ordered"
         selected += ", true"
@@ -41,8 +43,8 @@ def build_insert(
         columns += ", created_at"
         selected += ", 'epoch'::timestamptz + %s::bigint * interval '1 microsecond'"
         parameters.append(encode_transaction(transaction))
-    if len(records) == 1:  # the server plans this form faster
-        source = f"SELECT {selected}, {_RECORD}"
+    if len(records) == 1:  # the server plans this form faster, and it needs no casts
+        source = f"SELECT {selected}, %s, %s, %s, %s, %s"
     else:
         rows = ", ".join([f"({_RECORD})"] * len(records))
         source = f"SELECT {selected}, * FROM (VALUES {rows}) AS record"
