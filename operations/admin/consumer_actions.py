@@ -90,6 +90,7 @@ class _DeadLetterAction(GroupAction):
     def __init__(
         self, coordinator: Coordinator, events: Kafka, group: str, ids: Sequence[int] | None
     ) -> None:
+        self._events = events
         self._group = group
         self._ids = ids
         self._letters = open_dead_letters(coordinator, events, group)
@@ -286,19 +287,7 @@ class RequestRetry(_RetryAction):
     """
 
     _past_tense = "requested the retry of"
-
-    def __init__(
-        self,
-        coordinator: Coordinator,
-        events: Kafka,
-        group: str,
-        ids: Sequence[int] | None,
-        *,
-        include_superseded: bool = False,
-    ) -> None:
-        super().__init__(coordinator, events, group, ids, include_superseded=include_superseded)
-        self._events = events
-        self._obstacle = ""
+    _obstacle = ""
 
     async def preview(self) -> Verdict:
         code, change = await super().preview()
