@@ -77,6 +77,18 @@ def default_connection_is_refused_for_other_row(shop):
     shop.check((["default"], 1), ([], 1))
 
 
+def own_atomic_block_is_refused_for_other_row(shop):
+    """The block would commit the record before the row's transaction has ended."""
+    send = transaction.atomic(lambda _: shop.send("default", connection))
+    with (
+        shop.receiving(send),
+        pytest.raises(TransactionError, match="row in 'eu'"),
+        transaction.atomic("eu"),
+    ):
+        shop.model.objects.using("eu").create()
+    shop.check(([], 0), ([], 0))
+
+
 def default_outbox_is_refused_for_other_row(shop):
     with (
         shop.receiving(lambda using: shop.send("default", connections[using])),
@@ -143,6 +155,7 @@ def main(url, eu_url):
     shop = Regions(url, eu_url)
     for check in (
         default_connection_is_refused_for_other_row,
+        own_atomic_block_is_refused_for_other_row,
         default_outbox_is_refused_for_other_row,
         each_database_has_its_outbox,
         receiver_may_save_a_row_that_sends,
