@@ -193,6 +193,13 @@ class Frame:
         effect.circumstances.add(Circumstance.LATE)
         effect.leave_undecided(Undecided.OUTLIVED)
 
+    def note_other_bind(self, handle):
+        """A plain record may not commit apart from a write in its session's second database."""
+        if "b" in handle.dbs and any(each.kind == "plain record" for each in handle.effects):
+            hides_writes = self.model.configuration.is_mysql("b")
+            if hides_writes or any(each.db == "b" for each in handle.effects):
+                self.model.grounds.add(Ground.OTHER_BIND)
+
     @contextmanager
     def using(self, handle, *, flushes=True, runs_sql=False, writes=False, may_fail=False):
         """Surround the use of a session, which joins the transaction and may flush first."""
@@ -205,6 +212,7 @@ class Frame:
         if flushed or runs_sql:
             self.transaction.senders.add(handle)
         self.note_foreign_settings(handle)
+        self.note_other_bind(handle)
         origins = {each: each.frame for each in flushed}
         for effect in flushed:
             self.send(effect)
