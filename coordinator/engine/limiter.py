@@ -118,6 +118,7 @@ class ConcurrencyLimiter:
         self._holders: dict[ConcurrencySlot, None] = {}
         self._active = 0
         self._lent = 0
+        self._arriving = 0
         self._borrowers: set[ConcurrencySlot] = set()
         self._lock = threading.Lock()  # `busy` and `idle` are called from any thread
         self._queue = _SlotQueue()
@@ -179,7 +180,7 @@ class ConcurrencyLimiter:
     def holders(self) -> list[tuple[str, float]]:
         """Return the name of each slot holder and the seconds it has held it, oldest first."""
         now = self.clock()
-        return [(slot.name, now - slot.acquired_at) for slot in self._holders]
+        return [(slot.name, now - slot.acquired_at) for slot in list(self._holders)]
 
     def try_acquire(self, name: str, function: str = "") -> ConcurrencySlot | None:
         """Return a slot if one is free after serving all waiters, or else None. Never waits.
@@ -235,7 +236,8 @@ class ConcurrencyLimiter:
         try:
             await self._queue.wait(slot, until, lambda: self._timeout_message(started))
         except TimeoutError:
-            self.rejected += 1
+            with self._lock:
+                self.rejected += 1
             if slot.wait is not None:
                 self.rule.note_failure(slot.wait, self.clock())
             raise
@@ -245,20 +247,45 @@ class ConcurrencyLimiter:
 
     async def _ensure_room(self, wait: QueueWait, overload: Overload) -> None:
         """Raise `Overloaded` if an arrival would wait too long."""
-        if self._is_backlog_stale(wait, overload):
-            return
-        held = countOf(self._iter_held(), wait.workload)
-        if not overload.has_room(wait, self._queue.count(wait.workload), held):
+        if not self._has_room(wait, overload, self._queue.count(wait.workload)):
             error = self._reject_early(wait, overload)
-            await asyncio.sleep(min(PAUSE_FRACTION * wait.budget, MAX_PAUSE_SECONDS))
+            await asyncio.sleep(compute_pause(wait.budget))
             raise error
 
-    def _is_backlog_stale(self, arrival: QueueWait, overload: Overload) -> bool:
-        """Return whether even the last waiter has waited too long, and so yields to an arrival."""
-        if not self._queue.count(arrival.workload):
-            return False
-        _, last = self._queue.get_ends(arrival.workload)
-        return last.wait is not None and overload.is_stale(last.wait, arrival.started)
+    def reject_before_begin(self, function: str, budget: float) -> Overloaded | None:
+        """Return the error for a transaction that would get no slot. May be called in any thread.
+
+        Beginning it only to reject it would take a third of the CPU time of a commit.
+        """
+        now = self.clock()
+        wait = QueueWait(function, now, now + budget)
+        overload = self.rule.find(wait, now)
+        ahead = self._queue.count(function) + self._arriving
+        if overload is None or not ahead or background_workload.get():
+            return None
+        # One more, so that an arrival that passes here is rarely rejected by `acquire`.
+        if self._has_room(wait, overload, ahead + 1):
+            return None
+        return self._reject_early(wait, overload)
+
+    @contextmanager
+    def count_arrival(self) -> Iterator[None]:
+        """Count a thread as a waiter while it waits for the event loop, which may lag."""
+        with self._lock:
+            self._arriving += 1
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._arriving -= 1
+
+    def _has_room(self, arrival: QueueWait, overload: Overload, ahead: int) -> bool:
+        # If even the last waiter has waited too long, the whole backlog yields to an arrival.
+        last = self._queue.last_waits.get(arrival.workload)
+        if last is not None and overload.is_stale(last, arrival.started):
+            ahead = self._arriving
+        held = countOf(self._iter_held(), arrival.workload)
+        return overload.has_room(arrival, ahead, held)
 
     def _drop_stale_head(self, workload: str) -> bool:
         """Reject a workload's first waiter if its last can use a slot better. Return whether so."""
@@ -276,7 +303,8 @@ class ConcurrencyLimiter:
 
     def _reject_early(self, wait: QueueWait, overload: Overload) -> Overloaded:
         """Record a rejection, and return its error."""
-        self.rejected += 1
+        with self._lock:
+            self.rejected += 1
         overload.note_rejection(wait, self._queue.count(wait.workload), self.clock())
         return Overloaded(
             f"the process is overloaded: too little of the remaining {wait.budget:.3g} s would be "
@@ -323,7 +351,7 @@ class ConcurrencyLimiter:
 
     def _iter_held(self) -> Iterator[str]:
         """Return the workload of each held slot."""
-        return map(attrgetter("workload"), self._holders)
+        return map(attrgetter("workload"), list(self._holders))
 
     def _grant(self, slot: ConcurrencySlot) -> None:
         slot.acquired_at = slot.since = self.clock()
@@ -584,6 +612,8 @@ class _SlotQueue(WaitQueue[ConcurrencySlot]):
         super().__init__(undo=ConcurrencySlot.release)
         self._workloads: dict[str, dict[asyncio.Future[None], None]] = {}
         """The waiters of each workload. A workload moves to the end when it is served."""
+        self.last_waits: dict[str, QueueWait | None] = {}
+        """The wait of each waiting workload's latest arrival. May be read in any thread."""
 
     def choose_workload(self, held: Iterable[str]) -> str:
         """Return the waiting workload that occurs least often in `held`. Equal ones take turns."""
@@ -629,13 +659,20 @@ class _SlotQueue(WaitQueue[ConcurrencySlot]):
             self._workloads[item.workload] = {waiter: None} | self._workloads.get(item.workload, {})
         else:
             self._workloads.setdefault(item.workload, {})[waiter] = None
+            self.last_waits[item.workload] = item.wait
 
     def _remove(self, waiter: asyncio.Future[None]) -> ConcurrencySlot:
         slot = super()._remove(waiter)
         del self._workloads[slot.workload][waiter]
         if not self._workloads[slot.workload]:
             del self._workloads[slot.workload]
+            self.last_waits.pop(slot.workload, None)
         return slot
+
+
+def compute_pause(budget: float) -> float:
+    """Return the seconds for which a rejected arrival pauses before it gets its error."""
+    return min(PAUSE_FRACTION * budget, MAX_PAUSE_SECONDS)
 
 
 def format_holders(holders: Sequence[tuple[str, float]]) -> str:

@@ -10,7 +10,7 @@ from statistics import median
 
 import pytest
 
-from syncpoint import Coordinator, Overloaded, TransactionAborted
+from syncpoint import AlreadyDecided, Coordinator, Overloaded, TransactionAborted
 from syncpoint.coordinator.runtime.workloads import running_as
 from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.participants.memory import Memory
@@ -241,7 +241,7 @@ async def test_early_rejection_is_counted_and_not_retried() -> None:
         rejections = [error for error in service.failures if isinstance(error, Overloaded)]
         assert service.coordinator.engine().limiter.rejected == len(rejections)
         error = rejections[-1]
-        assert "the process is overloaded" in str(error) and error.transaction_id
+        assert "the process is overloaded" in str(error)
         assert error.retryable and error.retry_after >= 1 and not error.timed_out
         calls = []
 
@@ -253,6 +253,29 @@ async def test_early_rejection_is_counted_and_not_retried() -> None:
         with pytest.raises(Overloaded):
             await pay()
     assert len(calls) == 1
+
+
+async def test_lasting_overload_rejects_calls_before_their_body_runs() -> None:
+    async with serve() as service:
+        surge = asyncio.create_task(service.offer(10 * CAPACITY, 6 * TIMEOUT))
+        await asyncio.sleep(3 * TIMEOUT)
+        service.runs = 0
+        await surge
+    assert service.runs <= 1.2 * CAPACITY * 3 * TIMEOUT
+
+
+async def test_overload_does_not_hide_that_a_key_has_committed() -> None:
+    async def pay_once() -> None:
+        async with service.coordinator.transaction(timeout=TIMEOUT, key="order-1", name="pay"):
+            await service.work()
+
+    async with serve() as service:
+        await pay_once()
+        surge = asyncio.create_task(service.offer(10 * CAPACITY, 4 * TIMEOUT))
+        await asyncio.sleep(3 * TIMEOUT)
+        with pytest.raises(AlreadyDecided):
+            await pay_once()
+        await surge
 
 
 async def test_wait_that_times_out_is_retried() -> None:
