@@ -65,6 +65,9 @@ RESERVE_SECONDS = 60.0
 
 MIN_RETRY_AFTER_SECONDS = 1.0
 
+MAX_LATER_FRACTION = 0.9
+"""The largest part of a waiter's time that is left for later work. The rule needs some budget."""
+
 MAX_PAUSE_SECONDS = 1.0
 PAUSE_FRACTION = 0.02
 """The part of its time for which a rejected arrival pauses, up to the limit above.
@@ -201,13 +204,25 @@ class ConcurrencyLimiter:
         self._grant(slot)
         return slot
 
+    def force_acquire(self, name: str, workload: str) -> ConcurrencySlot:
+        """Return a slot even beyond the limit, for work that must not wait, but delays others."""
+        slot = ConcurrencySlot(self, name, workload)
+        self._grant(slot)
+        return slot
+
     async def acquire(
-        self, name: str, until: float, function: str = "", *, has_connection: bool = False
+        self,
+        name: str,
+        until: float,
+        function: str = "",
+        *,
+        has_connection: bool = False,
+        seconds_after: float = 0.0,
     ) -> ConcurrencySlot:
         """Wait for a slot. Does not yield to the event loop if one is free.
 
         With `has_connection`, the caller holds a connection of the application's pool, and may
-        borrow a slot.
+        borrow a slot. `seconds_after` is the time that it needs after releasing the slot.
 
         Raises:
             TimeoutError: At `until`, in loop time, naming the holders. No slot is held, so retrying
@@ -223,7 +238,8 @@ class ConcurrencyLimiter:
             self._keep_reserve()
         started = slot.since = self.clock()
         if not background:
-            slot.wait = QueueWait(function, started, until)
+            seconds_after = min(seconds_after, MAX_LATER_FRACTION * max(until - started, 0.0))
+            slot.wait = QueueWait(function, started, until - seconds_after)
             overload = self.rule.find(slot.wait, started)
             if overload is not None:
                 slot.goes_first = name in overload.served
@@ -296,7 +312,7 @@ class ConcurrencyLimiter:
         overload = self.rule.find(first.wait, now)
         if overload is None:
             return False
-        if not overload.is_stale(first.wait, now) or overload.is_stale(last.wait, now):
+        if not overload.should_yield(first.wait, last.wait, now):
             return False
         self._queue.drop_first(workload, now, partial(self._reject_early, first.wait, overload))
         return True

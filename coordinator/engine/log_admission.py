@@ -36,15 +36,17 @@ class LogAdmission:
         """Return whether this many transactions could need more turns than there are."""
         return running > self.limiter.max_slots
 
-    async def acquire(self, function: str, deadline: float) -> ConcurrencySlot:
-        """Wait for a turn, which the caller must release.
+    async def acquire(
+        self, function: str, deadline: float, seconds_after: float = 0.0
+    ) -> ConcurrencySlot:
+        """Wait for a turn, which the caller must release `seconds_after` before its deadline.
 
         Raises:
             Overloaded: No turn came in time to finish by `deadline`, in loop time.
         """
         try:
             # Without a name, no writer counts as one that returns, and goes first.
-            return await self.limiter.acquire("", deadline, function)
+            return await self.limiter.acquire("", deadline, function, seconds_after=seconds_after)
         except Overloaded as error:
             raise Overloaded(_REASON, retry_after=error.retry_after) from None
         except TimeoutError:

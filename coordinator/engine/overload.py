@@ -150,3 +150,10 @@ class Overload:
     def is_stale(self, wait: QueueWait, now: float) -> bool:
         """Return whether a waiter has waited too long."""
         return now - wait.started > self.compute_max_wait(wait)
+
+    def should_yield(self, first: QueueWait, last: QueueWait, now: float) -> bool:
+        """Return whether the first waiter has waited too long, and the last has a better chance."""
+        if not self.is_stale(first, now):
+            return False
+        # Without spare time, even the newest waiter is stale.
+        return not self.is_stale(last, now) or (first.is_long(now) and not last.is_long(now))

@@ -42,6 +42,8 @@ class SlotAdmission:
 
     slot: ConcurrencySlot | None = None
     """The slot, once admitted. It stays set after its release, which may be repeated."""
+    seconds_after = 0.0
+    """In a called service, the time that its caller needs after the response."""
     _owns_slot = False
     _waited = 0.0
     _outer: SlotAdmission | None = None
@@ -60,6 +62,10 @@ class SlotAdmission:
     def use_reserved(self, take_slot: TakeSlot | None) -> None:
         """Prefer the slot for which a saga's step has already waited, if it still has one."""
         self._take_reserved = take_slot
+
+    def leave_time(self, seconds_after: float) -> None:
+        """Under overload, wait only so long that the caller has this much time afterwards."""
+        self.seconds_after = seconds_after
 
     def try_admit(self) -> bool:
         """Get a slot if that needs no wait, and return True if the transaction has one."""
@@ -111,6 +117,7 @@ class SlotAdmission:
                 deadline,
                 driver.name.description.name,
                 has_connection=has_connection,
+                seconds_after=self.seconds_after,
             )
         except TimeoutError as error:
             raise Overloaded(str(error), timed_out=True) from error

@@ -40,9 +40,11 @@ class CallQueues:
         self._limiters: WeakKeyDictionary[object, ConcurrencyLimiter] = WeakKeyDictionary()
 
     async def acquire(
-        self, transaction: RunningTransaction, pool: ClientPool, service: str
+        self, transaction: RunningTransaction, pool: ClientPool, service: str, seconds_after: float
     ) -> ConcurrencySlot:
         """Wait until a call to `service` can have a connection. The caller releases the slot.
+
+        `seconds_after` is the time that the transaction needs after the response.
 
         Raises:
             Overloaded: Too little time would be left for the call. The transaction is doomed.
@@ -55,17 +57,23 @@ class CallQueues:
             self._limiters[pool.owner] = limiter
         slot = limiter.try_acquire(transaction.id, service)
         if slot is None:
-            slot = await _wait_for_slot(limiter, transaction, pool, service)
+            slot = await _wait_for_slot(limiter, transaction, pool, service, seconds_after)
         slot.busy()  # a slot that seems idle would be suspended
         return slot
 
 
 async def _wait_for_slot(
-    limiter: ConcurrencyLimiter, transaction: RunningTransaction, pool: ClientPool, service: str
+    limiter: ConcurrencyLimiter,
+    transaction: RunningTransaction,
+    pool: ClientPool,
+    service: str,
+    seconds_after: float,
 ) -> ConcurrencySlot:
     try:
         async with asyncio.timeout(pool.timeout) as client_timer:
-            slot = await limiter.acquire(transaction.id, transaction.waits_end, service)
+            slot = await limiter.acquire(
+                transaction.id, transaction.waits_end, service, seconds_after=seconds_after
+            )
     except (TimeoutError, Overloaded) as error:
         transaction.engine.limiter.rejected += 1
         cause = f"all {pool.size} connections of the HTTP client are in use"

@@ -176,6 +176,7 @@ class CallHandler:
             engine, transaction_id, seconds, blocking=blocking, headers=headers
         )
         transaction.bind_to_step(call.shortened_by)
+        transaction.admission.leave_time(call.seconds_after)
         transaction.is_forwarded = call.forwarded
         transaction.tables.follows_call = call.follows_call
         self._running[call.call] = transaction_id, transaction

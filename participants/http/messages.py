@@ -75,6 +75,8 @@ class CallMessage(msgspec.Struct, frozen=True, omit_defaults=True):
     """True in the copy that a called application sees. Releases up to 0.7.0 ignore this field."""
     follows_call: bool = False
     """See `CallTables.follows_call`. Release 0.9.0 ignores this field."""
+    seconds_after: float = 0.0
+    """The part of `seconds` that the caller needs after the response. Release 0.9.0 ignores it."""
 
 
 class WireBranch(msgspec.Struct, frozen=True, array_like=True):

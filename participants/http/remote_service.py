@@ -25,6 +25,7 @@ from urllib.parse import quote, unquote, urlsplit
 import certifi
 import httpcore
 
+from syncpoint.coordinator.engine.later_work import Stage
 from syncpoint.coordinator.engine.limiter import ConcurrencySlot
 from syncpoint.coordinator.errors import (
     OutcomeUnknown,
@@ -101,6 +102,7 @@ class RemoteService:
         self._queues = queues
         self._slots: dict[str, ConcurrencySlot] = {}
         """The slot of each call that uses a connection of the client's pool, by call id."""
+        self._stages: dict[str, Stage] = {}
         self._pending_calls: dict[str, str] = {}
         """The URL of each unanswered call, by call id."""
         self._lost_calls: set[str] = set()
@@ -145,8 +147,14 @@ class RemoteService:
             with suppress(TransactionError):  # the call itself will show if the service is up
                 await self._post(SecondPhaseRequest(self._log, self._id, given_up=abandoned))
                 self._lost_calls.difference_update(abandoned)
+        stage = transaction.driver.begin_stage(self.name)
+        seconds_after = transaction.engine.later_work.get_seconds(stage)
+        seconds_after += transaction.admission.seconds_after
         if pool is not None:
-            self._slots[call] = await self._queues.acquire(transaction, pool, self.name)
+            self._slots[call] = await self._queues.acquire(
+                transaction, pool, self.name, seconds_after
+            )
+        self._stages[call] = stage
         seconds = transaction.deadline - asyncio.get_running_loop().time()
         self._pending_calls[call] = str(url)
         shortened_by = transaction.shortened_by
@@ -157,10 +165,13 @@ class RemoteService:
             max(seconds, 0.0) + shortened_by,
             shortened_by,
             follows_call=follows_call,
+            seconds_after=seconds_after,
         )
 
     def release_connection(self, call: CallMessage) -> None:
         """Let the next queued call begin, after this one has been answered or has failed."""
+        if (stage := self._stages.pop(call.call, None)) is not None:
+            stage.ended = asyncio.get_running_loop().time()
         if (slot := self._slots.pop(call.call, None)) is not None:
             slot.release()
 

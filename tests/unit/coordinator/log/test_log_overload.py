@@ -96,6 +96,16 @@ async def test_transactions_without_a_slot_commit_near_capacity(coordinator, has
     assert rate >= 0.8 * capacity
 
 
+async def test_keyed_transactions_with_a_long_body_commit_near_capacity(coordinator):
+    async def record(number):
+        async with coordinator.transaction(timeout=TIMEOUT, key=f"order-{number}"):
+            await asyncio.sleep(0.6 * TIMEOUT)
+
+    capacity = BATCH_SIZE / BATCH_SECONDS / 2
+    rate = await measure_success_rate(record, rate=int(2.5 * capacity), seconds=18)
+    assert rate >= 0.8 * capacity
+
+
 async def test_burst_that_fits_its_timeout_succeeds(coordinator):
     async def record(number):
         async with coordinator.transaction(timeout=TIMEOUT, key=f"order-{number}"):

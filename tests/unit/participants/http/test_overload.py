@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import random
 import secrets
 import statistics
 from contextlib import asynccontextmanager
+from functools import partial
 
 import httpx
 import pytest
@@ -36,13 +38,14 @@ class Deployment:
     def __init__(self, monkeypatch):
         self.seconds = 0.4
         self.calls = 1
+        self.draw_seconds_after = lambda: 0
         self.uses_slot = True
         self.resume = asyncio.Event()
         self.resume.set()
         self.commits = []
         self.rejections = []
         """The seconds until each rejection in the second half of the load."""
-        log = f"memory:{secrets.token_hex(8)}"
+        self.log = log = f"memory:{secrets.token_hex(8)}"
         self.services = Services("services", URL, secret=SECRET, verify=False)
         self.caller = Coordinator(log, cluster="shop", participants=[self.services])
         self.callee = Coordinator(log, cluster="shop", settings=Settings(max_concurrency=SLOTS))
@@ -51,7 +54,7 @@ class Deployment:
         app = TransactionMiddleware(self._serve, coordinator=self.callee, secret=SECRET)
         self._server = httpx.ASGITransport(app, raise_app_exceptions=False)
         self._requests = set()
-        network = httpx.MockTransport(self._deliver)
+        network = httpx.MockTransport(self.deliver)
         monkeypatch.setattr(httpx, "AsyncHTTPTransport", lambda **options: network)
         monkeypatch.setattr(DecisionSender, "post", self._post_decision)
         self.client = httpx.AsyncClient(transport=self.services.transport(), base_url=URL)
@@ -71,9 +74,9 @@ class Deployment:
         await send({"type": "http.response.start", "status": 200})
         await send({"type": "http.response.body"})
 
-    async def _deliver(self, request):
+    async def deliver(self, request, server=None):
         """Like a server, go on with a request whose client has disconnected."""
-        serving = self._server.handle_async_request(
+        serving = (server or self._server).handle_async_request(
             httpx.Request("POST", request.url, headers=request.headers, content=request.content)
         )
         task = asyncio.create_task(serving, context=contextvars.Context())
@@ -81,12 +84,13 @@ class Deployment:
         return await asyncio.shield(task)
 
     async def _post_decision(self, base, body):
-        response = await self._deliver(httpx.Request("POST", f"{URL}/.syncpoint", content=body))
+        response = await self.deliver(httpx.Request("POST", f"{URL}/.syncpoint", content=body))
         return response.status_code, response.headers, (await response.aread()).decode()
 
     async def pay(self, **options):
         for _ in range(self.calls):
             (await self.client.post("/", **options)).raise_for_status()
+        await asyncio.sleep(self.draw_seconds_after())
 
     async def offer(self, load, seconds, attempts):
         """Start transactions at `load` times the capacity, and wait until all have ended."""
@@ -146,6 +150,65 @@ async def test_transactions_with_several_calls_keep_committing(deployment, uses_
     deployment.seconds = 0.2 if uses_slot else 0.5
     await deployment.offer(3, 18, attempts=1)
     assert deployment.measure_share(9, 18) >= 0.7
+
+
+@pytest.mark.parametrize(
+    ("uses_slot", "least", "most"),
+    [(True, 0.5, 0.5), (True, 0.8, 0.8), (True, 0.5, 0.8), (False, 0.7, 0.7)],
+)
+async def test_callers_with_work_after_the_call_keep_committing(deployment, uses_slot, least, most):
+    source = random.Random(0)
+    deployment.draw_seconds_after = lambda: source.uniform(least, most) * TIMEOUT
+    deployment.uses_slot = uses_slot
+    deployment.seconds = 0.4 if uses_slot else 0.7
+    await deployment.offer(2, 24, attempts=1)
+    assert deployment.measure_share(12, 24) >= 0.8
+
+
+async def test_time_for_later_work_is_passed_on_by_a_service_in_between(deployment):
+    async def forward(scope, receive, send):
+        async with middle.transaction():
+            await call_payments()
+            await asyncio.sleep(0.35 * TIMEOUT)
+        await send({"type": "http.response.start", "status": 200})
+        await send({"type": "http.response.body"})
+
+    async def order():
+        await client.get("/")
+        await asyncio.sleep(0.35 * TIMEOUT)
+
+    middle = deployment.caller
+    call_payments = deployment.pay
+    app = TransactionMiddleware(forward, coordinator=middle, secret=SECRET)
+    server = httpx.ASGITransport(app, raise_app_exceptions=False)
+    services = Services("services", "http://orders", secret=SECRET, verify=False)
+    network = httpx.MockTransport(partial(deployment.deliver, server=server))
+    client = httpx.AsyncClient(transport=services.transport(network), base_url="http://orders")
+    deployment.caller = Coordinator(deployment.log, cluster="shop", participants=[services])
+    deployment.pay = order
+    async with deployment.caller, client:
+        await deployment.offer(2, 24, attempts=1)
+    assert deployment.measure_share(15, 24) >= 0.8
+
+
+async def test_bursts_with_work_after_the_call_commit_before_and_after_an_overload(deployment):
+    deployment.seconds = 0.1
+    deployment.draw_seconds_after = lambda: 0.6 * TIMEOUT
+    pay = deployment.caller.transactional(timeout=TIMEOUT)(deployment.pay)
+    count = round(0.35 * TIMEOUT * deployment.capacity)
+    await asyncio.gather(*(pay() for _ in range(count)))
+    await deployment.offer(2, 6, attempts=1)
+    assert deployment.rejections
+    await asyncio.gather(*(pay() for _ in range(count)))
+
+
+async def test_callers_recover_from_a_stall_after_the_call(deployment):
+    clock = asyncio.get_running_loop().time
+    stalled_until = clock() + 8
+    deployment.seconds = 0.8
+    deployment.draw_seconds_after = lambda: max(stalled_until - clock(), 0)
+    await deployment.offer(0.6, 27, attempts=3)
+    assert deployment.measure_share(17, 27) >= 0.95 * 0.6
 
 
 async def test_service_recovers_from_a_stall_despite_retries(deployment):
