@@ -167,9 +167,9 @@ async def test_call_waits_in_the_queue_of_its_client(tmp_path, monkeypatch, libr
     queued = []
     acquire = ConcurrencyLimiter.acquire
 
-    def record_wait(limiter, *args):
+    def record_wait(limiter, *args, **options):
         queued.append(args)
-        return acquire(limiter, *args)
+        return acquire(limiter, *args, **options)
 
     monkeypatch.setattr(ConcurrencyLimiter, "acquire", record_wait)
     monkeypatch.setattr(transports, "MAX_CONNECTIONS", 1)
