@@ -6,6 +6,8 @@ import re
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 
+from sqlalchemy.exc import PendingRollbackError
+
 from syncpoint import ConfigurationError
 from syncpoint.coordinator.transaction.context import current
 
@@ -220,7 +222,9 @@ class Frame:
             yield
         except Exception as error:
             handle.was_refused |= isinstance(error, ConfigurationError)
-            if is_unenlisted and (writes or flushed) and not self.is_late:
+            # After a failed flush, SQLAlchemy raises before the session tries to write.
+            has_tried = (writes or flushed) and not isinstance(error, PendingRollbackError)
+            if is_unenlisted and has_tried and not self.is_late:
                 self.transaction.must_abort = "a session that was not enlisted tried to write"
             if errors.is_refusal(error) and self.is_held_by_suspended(handle):
                 for effect, frame in origins.items():
