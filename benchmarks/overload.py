@@ -177,14 +177,19 @@ async def send_request(transfer: Transfer, due: float) -> Request:
 async def send_at_rate(transfer: Transfer, rate: float, until: float) -> list[Request]:
     """Start evenly spaced requests until the given time, and wait for all of them."""
     start = time.monotonic()
-    tasks = []
-    for number in range(int((until - start) * rate)):
-        due = start + number / rate
-        # Late requests start together, or else a busy event loop would lower the rate.
-        if (delay := due - time.monotonic()) > 0:
-            await asyncio.sleep(delay)
-        tasks.append(asyncio.create_task(send_request(transfer, due)))
-    return await asyncio.gather(*tasks)
+    requests = []
+
+    async def send(due: float) -> None:
+        requests.append(await send_request(transfer, due))
+
+    async with asyncio.TaskGroup() as group:  # like a server, it keeps no finished task
+        for number in range(int((until - start) * rate)):
+            due = start + number / rate
+            # Late requests start together, or else a busy event loop would lower the rate.
+            if (delay := due - time.monotonic()) > 0:
+                await asyncio.sleep(delay)
+            group.create_task(send(due))
+    return requests
 
 
 async def measure_capacity(transfer: Transfer, seconds: float) -> float:

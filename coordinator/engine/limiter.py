@@ -183,7 +183,7 @@ class ConcurrencyLimiter:
     def holders(self) -> list[tuple[str, float]]:
         """Return the name of each slot holder and the seconds it has held it, oldest first."""
         now = self.clock()
-        return [(slot.name, now - slot.acquired_at) for slot in list(self._holders)]
+        return [(slot.name, now - slot.acquired_at) for slot in self._holders]
 
     def try_acquire(self, name: str, function: str = "") -> ConcurrencySlot | None:
         """Return a slot if one is free after serving all waiters, or else None. Never waits.
@@ -268,10 +268,11 @@ class ConcurrencyLimiter:
             await asyncio.sleep(compute_pause(wait.budget))
             raise error
 
-    def reject_before_begin(self, function: str, budget: float) -> Overloaded | None:
-        """Return the error for a transaction that would get no slot. May be called in any thread.
+    def reject_before_begin(self, function: str, budget: float) -> float | None:
+        """Reject a transaction that would get no slot, and return its `retry_after`, or else None.
 
-        Beginning it only to reject it would take a third of the CPU time of a commit.
+        Beginning it only to reject it would take a third of the CPU time of a commit. This may be
+        called in any thread.
         """
         now = self.clock()
         wait = QueueWait(function, now, now + budget)
@@ -282,7 +283,7 @@ class ConcurrencyLimiter:
         # One more, so that an arrival that passes here is rarely rejected by `acquire`.
         if self._has_room(wait, overload, ahead + 1):
             return None
-        return self._reject_early(wait, overload)
+        return self._note_rejection(wait, overload)
 
     @contextmanager
     def count_arrival(self) -> Iterator[None]:
@@ -318,16 +319,20 @@ class ConcurrencyLimiter:
         return True
 
     def _reject_early(self, wait: QueueWait, overload: Overload) -> Overloaded:
-        """Record a rejection, and return its error."""
-        with self._lock:
-            self.rejected += 1
-        overload.note_rejection(wait, self._queue.count(wait.workload), self.clock())
+        """Record the rejection of a transaction that has begun, and return its error."""
         return Overloaded(
             f"the process is overloaded: too little of the remaining {wait.budget:.3g} s would be "
             "left after waiting for a transaction slot. Retry later, start fewer transactions at "
             f"once, or add capacity {self._describe_slots()}",
-            retry_after=max(overload.compute_max_wait(wait), MIN_RETRY_AFTER_SECONDS),
+            retry_after=self._note_rejection(wait, overload),
         )
+
+    def _note_rejection(self, wait: QueueWait, overload: Overload) -> float:
+        """Record a rejection, and return the seconds after which its caller may retry."""
+        with self._lock:
+            self.rejected += 1
+        overload.note_rejection(wait, self._queue.count(wait.workload), self.clock())
+        return max(overload.compute_max_wait(wait), MIN_RETRY_AFTER_SECONDS)
 
     def note_release(self, slot: ConcurrencySlot) -> None:
         """Tell the overload rule about a released slot, and admit the next waiters."""
