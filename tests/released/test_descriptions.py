@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from tests.released.versions import run
 from tests.support.servers.postgres import gids, query
 

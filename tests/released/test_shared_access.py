@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from tests.released.versions import run
 
 pytestmark = pytest.mark.long

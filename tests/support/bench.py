@@ -8,7 +8,7 @@ import pytest
 
 from syncpoint._bench import runner
 from syncpoint._bench.workload import BenchDatabases
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.support.servers.postgres import clean_database
 

@@ -28,7 +28,7 @@ from syncpoint._bench.transfers.baselines import (
 )
 from syncpoint._bench.transfers.syncpoint_case import SyncpointCase, TwoCommitsBaseline
 from syncpoint._bench.workload import UPDATE_BALANCE, BenchCase, BenchDatabases, measure
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.support.bench import SECONDS, SEQUENTIAL, bench, databases, reuse_test_servers

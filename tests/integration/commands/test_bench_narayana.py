@@ -11,7 +11,7 @@ import pytest
 from syncpoint._bench import runner
 from syncpoint._bench.transfers import narayana
 from syncpoint._bench.workload import BenchDatabases, reset_databases
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.support.frozen_heap import keep_heap_frozen
 from tests.support.servers.maven import narayana_made

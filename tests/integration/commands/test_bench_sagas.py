@@ -11,7 +11,7 @@ import pytest
 from syncpoint._bench import runner
 from syncpoint._bench.sagas import benchmark
 from syncpoint._bench.workload import BenchDatabases
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.support.frozen_heap import keep_heap_frozen
 from tests.support.marks import long

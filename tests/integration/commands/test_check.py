@@ -15,7 +15,7 @@ import pytest
 
 from syncpoint._demo.apps.transfer import BEFORE_DECISION, BETWEEN_COMMITS
 from syncpoint._demo.kill import stopped_at
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.postgres import PostgreSQL
 from tests.integration.commands.running import crash, stopped

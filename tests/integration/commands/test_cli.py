@@ -14,7 +14,7 @@ from psycopg import sql
 
 from syncpoint._demo.apps.transfer import BEFORE_DECISION, BETWEEN_COMMITS
 from syncpoint._demo.kill import kill_at, stopped_at
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from syncpoint.coordinator.model import Xid
 from tests.integration.commands.running import crash, stopped
 from tests.support.closed_port import CLOSED_ADDRESS

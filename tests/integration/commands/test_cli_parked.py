@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.codec import pack_transaction

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from syncpoint._demo.apps.transfer import BETWEEN_COMMITS
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from tests.integration.commands.running import crash, stopped
 from tests.support.coordinator.demo_databases import DatabaseEnvironment
 from tests.support.marks import long

@@ -22,7 +22,7 @@ QUESTION = r"Cancel 1 of 1 matching sagas\? \[y/N\] "
 CANCEL = "syncpoint sagas cancel --all --reason 'not needed'"
 
 PROGRAMS = {
-    "syncpoint": "from syncpoint.coordinator.cli import main; sys.exit(main())",
+    "syncpoint": "from syncpoint._operations.cli import main; sys.exit(main())",
     # Like `ssh -t`, where the command leads the session of a new terminal.
     "remote": f"sys.exit(os.waitstatus_to_exitcode(pty.spawn({shlex.split(CANCEL)})))",
 }

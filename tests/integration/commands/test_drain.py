@@ -13,7 +13,7 @@ from psycopg import sql
 from syncpoint._demo.apps.transfer import BEFORE_DECISION, BETWEEN_COMMITS
 from syncpoint._demo.kill import stopped_at
 from syncpoint._operations.cli import drain as drain_command
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from syncpoint.coordinator.model import Xid
 from tests.integration.commands.running import crash, stopped
 from tests.support.coordinator.demo_databases import ACCOUNT, AMOUNT, DatabaseEnvironment, service

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from tests.integration.commands.running import run_json, stopped
 from tests.support.coordinator.demo_databases import ACCOUNT, DatabaseEnvironment
 from tests.support.coordinator.orphans import leave_prepared, resolve_manually

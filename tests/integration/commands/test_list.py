@@ -12,7 +12,7 @@ from psycopg import sql
 
 from syncpoint._demo.apps.transfer import BEFORE_DECISION, BETWEEN_COMMITS
 from syncpoint._demo.kill import stopped_at
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.model import BranchId, Xid, id_floor
 from syncpoint.coordinator.runtime.scheduling import now_ms

@@ -9,8 +9,8 @@ import pytest
 
 from syncpoint import Coordinator
 from syncpoint._demo.apps.transfer import MOVE
+from syncpoint._operations.cli import main
 from syncpoint._operations.server.access.tokens import Role
-from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.model import Xid
 from syncpoint.postgres import PostgreSQL
 from tests.integration.commands.running import run_in_thread, run_json

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 
 ID, REASON = "0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11", ("--reason", "ticket 17")
 

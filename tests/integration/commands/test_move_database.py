@@ -9,8 +9,8 @@ import subprocess
 import pytest
 
 from syncpoint import Coordinator, Sagas
+from syncpoint._operations.cli import main
 from syncpoint._operations.lra.journal import build_start_record
-from syncpoint.coordinator.cli import main
 from syncpoint.participants.postgres.embedded import find_binaries
 from syncpoint.postgres import PostgreSQL
 from tests.support.servers.paxos import new_log as new_paxos_log

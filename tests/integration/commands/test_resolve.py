@@ -11,7 +11,7 @@ import pytest
 
 from syncpoint import Status, TransactionAborted
 from syncpoint._demo.apps.transfer import MOVE
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.log.base import OperatorDecision
 from syncpoint.postgres import PostgreSQL

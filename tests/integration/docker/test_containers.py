@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from testcontainers.community.postgres import PostgresContainer
 
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from tests.integration.docker.partial_transfer import (
     balances,
     create_accounts,

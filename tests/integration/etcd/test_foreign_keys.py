@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from syncpoint._demo.kill import kill_at
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
 from syncpoint.coordinator.log.base import PAGE_SIZE, Incident, Proposal, RecordPage
 from syncpoint.coordinator.log.etcd import EtcdLog

@@ -16,7 +16,7 @@ import httpx
 import pytest
 
 from syncpoint import Coordinator
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from syncpoint.kafka import Kafka
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.embedded import EmbeddedServer

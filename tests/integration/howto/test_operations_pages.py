@@ -13,8 +13,8 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
+from syncpoint._operations.cli import app
 from syncpoint.coordinator import tracing
-from syncpoint.coordinator.cli import app
 from tests.integration.howto.page import BLOCK, DOCS, blocks
 from tests.support.coordinator.recording_shop import RecordingShop
 

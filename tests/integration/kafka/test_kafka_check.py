@@ -15,7 +15,7 @@ import pytest
 from aiokafka import AIOKafkaProducer
 
 from syncpoint._operations.admin.check import run_checks
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError

@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from syncpoint import ConfigurationError, Coordinator
 from syncpoint._operations.admin.check import run_checks
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from syncpoint.kafka import Kafka, Relay
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.postgres import PostgreSQL

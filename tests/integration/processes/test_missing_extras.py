@@ -42,7 +42,7 @@ def test_token_and_audit_commands_need_no_extra(tmp_path: Path) -> None:
     script = """
 import sys
 sys.modules.update(dict.fromkeys(["itsdangerous", "jinja2", "starlette", "httpx", "uvicorn"]))
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 for command in sys.argv[1:]:
     assert main(command.split()) == 0, command
 """

@@ -15,7 +15,7 @@ import importlib, pkgutil, socket
 import pytest
 import syncpoint
 from syncpoint import ConfigurationError, Coordinator, Sagas
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from syncpoint.participants.memory import Memory
 from syncpoint.postgres import PostgreSQL
 from syncpoint.testing.fixtures import *

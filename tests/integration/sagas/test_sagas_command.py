@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.model import RunId
 from syncpoint.coordinator.runtime.scheduling import now_ms

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from syncpoint._demo.kill import kill_at
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
 from tests.support.marks import long_except
 from tests.support.servers.daemon import listening

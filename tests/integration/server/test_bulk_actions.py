@@ -19,11 +19,11 @@ import pytest
 
 from syncpoint._operations.admin import bulk
 from syncpoint._operations.admin.interventions import Intervention
+from syncpoint._operations.cli import main
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint._operations.server.api.endpoints import ACTION_ENDPOINTS
 from syncpoint._operations.server.api.sagas import SagaFilter, get_saga_reader
 from syncpoint._operations.server.dashboard import routes
-from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.runtime.scheduling import now_ms

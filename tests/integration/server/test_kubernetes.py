@@ -20,7 +20,7 @@ import pytest
 import trustme
 import yaml
 
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import LockLost
 from tests.support.marks import long

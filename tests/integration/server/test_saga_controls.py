@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from syncpoint._operations.admin.saga_values import InvalidResult, parse_step_result
+from syncpoint._operations.cli import main
 from syncpoint._operations.server.access.tokens import Role
-from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.saga.core.model import (

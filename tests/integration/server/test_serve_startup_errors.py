@@ -12,7 +12,7 @@ from types import ModuleType
 import pytest
 
 from syncpoint import Coordinator
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from syncpoint.coordinator.errors import install_command
 
 LOOPBACK = "127.0.0.1"

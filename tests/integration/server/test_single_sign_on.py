@@ -18,11 +18,11 @@ import pytest
 from joserfc.jwk import OctKey, RSAKey
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
+from syncpoint._operations.cli import main
 from syncpoint._operations.server.access import sessions
 from syncpoint._operations.server.access.paths import safe_local_path
 from syncpoint._operations.server.access.replication import synchronize
 from syncpoint._operations.server.access.tokens import Role
-from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.config import OIDCConfig, load_serve
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.embedded.process import free_ports

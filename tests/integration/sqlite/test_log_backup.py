@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.log.sqlite import backup, schema
 from syncpoint.coordinator.log.sqlite.backup import back_up

@@ -13,8 +13,8 @@ import pytest
 
 from syncpoint import Coordinator, Settings
 from syncpoint._demo.apps.transfer import MOVE, SlowPostgreSQL
+from syncpoint._operations.cli import main
 from syncpoint.coordinator import config
-from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.model import Xid
 from syncpoint.postgres import PostgreSQL
 from tests.support.coordinator.demo_databases import DatabaseEnvironment

@@ -11,8 +11,7 @@ import apsw
 import pytest
 
 from syncpoint._bench.log.prefill import prefill_log
-from syncpoint._operations.cli import transactions
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main, transactions
 from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.log.sqlite.store import SQLiteStore

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from tests.support.servers.mysql import MySQLDatabase
 
 

@@ -6,7 +6,7 @@ import secrets
 import subprocess
 from pathlib import Path
 
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from syncpoint.participants.postgres.embedded import find_binaries
 from tests.support.participants.kafka.outbox import UNREACHABLE_BROKER
 from tests.support.servers.postgres import query

@@ -12,8 +12,8 @@ from pydantic import PostgresDsn, SecretStr, ValidationError
 from sqlalchemy import URL
 
 from syncpoint import ConfigurationError, Coordinator
+from syncpoint._operations.cli import main
 from syncpoint.coordinator import config
-from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.passwords import mask_passwords
 from syncpoint.postgres import PostgreSQL

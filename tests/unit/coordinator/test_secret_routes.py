@@ -23,9 +23,9 @@ from syncpoint import (
     TransactionError,
 )
 from syncpoint._operations.admin.resolve import parse_reason
+from syncpoint._operations.cli import main
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint.coordinator import description, tracing
-from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.errors import one_line
 from syncpoint.coordinator.passwords import SecretMasker, mask_passwords, redacted_repr
 from syncpoint.coordinator.runtime.log_setup import log_event

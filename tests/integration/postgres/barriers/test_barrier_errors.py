@@ -15,8 +15,8 @@ from sqlalchemy.orm import Session
 
 from syncpoint import Coordinator, Sagas
 from syncpoint._operations.admin.check import run_checks
+from syncpoint._operations.cli import main
 from syncpoint.coordinator.barrier import OperationAlreadyFinished
-from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.coordinator.stores.postgresql.ddl import WITHOUT_CREATE_FIX

@@ -12,7 +12,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from syncpoint.coordinator.model import Branch, BranchId, LogId, MemberId, TransactionId, Xid
 from syncpoint.coordinator.participant import BlockedSession, BlockedSessionReporter
 from syncpoint.coordinator.sql_masking import mask_literals

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from syncpoint import ConfigurationError
-from syncpoint.coordinator.cli import app
+from syncpoint._operations.cli import app
 from syncpoint.coordinator.runtime.commands import (
     complete_commands,
     format_command,

@@ -18,7 +18,7 @@ from typer.core import TyperGroup
 
 from docgen import log_events
 from docgen.cli import walk
-from syncpoint.coordinator.cli import app, main
+from syncpoint._operations.cli import app, main
 from syncpoint.coordinator.runtime import log_setup
 from syncpoint.saga.log_records import log_saga
 from tests.repository.sources import PRODUCT, python_files, read_text

@@ -16,8 +16,8 @@ from syncpoint import ConfigurationError, Coordinator, Sagas, TransactionAborted
 from syncpoint._operations.admin.collect import take_snapshot
 from syncpoint._operations.admin.resolve import parse_order, resolve
 from syncpoint._operations.admin.transaction_views import iter_all_views
+from syncpoint._operations.cli import main
 from syncpoint._operations.server.access.tokens import Role
-from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.description import (
     NOT_DECODED,
     NOT_RECORDED,

@@ -17,7 +17,7 @@ from syncpoint import (
     TransactionAborted,
     TransactionError,
 )
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from syncpoint.coordinator.transaction.fingerprint_codec import split_attachment
 from syncpoint.saga.journal.retention import build_tombstone
 from syncpoint.testing import check_replay

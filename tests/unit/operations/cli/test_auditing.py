@@ -11,12 +11,12 @@ import typer
 from typer.core import TyperGroup
 
 from docgen.cli import walk
+from syncpoint._operations.cli import app, main
 from syncpoint._operations.server.access.authenticator import AuthenticatedClient
 from syncpoint._operations.server.access.sessions import User
 from syncpoint._operations.server.access.state_dir import StateDirectory
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint._operations.server.api.endpoints import ACTION_ENDPOINTS
-from syncpoint.coordinator.cli import app, main
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import LogFull
 from syncpoint.coordinator.log.sqlite import SQLiteLog

@@ -9,8 +9,8 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
+from syncpoint._operations.cli import app
 from syncpoint._operations.cli.catalog import COMMANDS, GROUPS, HELP_SECTIONS
-from syncpoint.coordinator.cli import app
 
 
 def test_catalog_has_the_summary_of_every_declared_command() -> None:

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
+from syncpoint._operations.cli import main
 from syncpoint._operations.server.access.tokens import Principal, Role
 from syncpoint._operations.server.audit import MAX_TEXT_LENGTH, AuditLog
-from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.errors import AuditUnavailable, ConfigurationError
 from tests.support.virtual_time import virtual_clock
 

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from syncpoint import ConfigurationError, Coordinator, Sagas
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from syncpoint.kafka import Kafka
 from syncpoint.mysql import MySQL
 

@@ -9,7 +9,7 @@ from datetime import UTC, date, datetime, timedelta
 import pytest
 
 from syncpoint import ConfigurationError, Coordinator, Sagas, SagaState
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.sqlite import journals as sqlite_search
 from syncpoint.coordinator.runtime.scheduling import now_ms

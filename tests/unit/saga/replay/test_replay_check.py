@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from syncpoint import Coordinator, Sagas
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.saga.journal.export import read_log, write_export
 from syncpoint.testing import assert_replays, assert_replays_blocking, check_replay

@@ -9,7 +9,7 @@ import logging
 import pytest
 
 from syncpoint import TransactionError
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from syncpoint.saga.core.model import EventAwaited, EventSent
 from syncpoint.saga.journal.store import parse_event_value
 from syncpoint.saga.serialization.values import encode_schema

@@ -8,9 +8,9 @@ import subprocess
 
 import pytest
 
+from syncpoint._operations.cli import main
 from syncpoint._operations.server.access.state_dir import StateDirectory
 from syncpoint._operations.server.access.tokens import Principal, Role
-from syncpoint.coordinator.cli import main
 
 ROOT = Principal("root", Role.ADMIN, "terminal")
 

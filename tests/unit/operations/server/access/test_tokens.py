@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
+from syncpoint._operations.cli import main
 from syncpoint._operations.server.access import sessions, tokens
 from syncpoint._operations.server.access.sessions import SessionManager
 from syncpoint._operations.server.access.state_dir import KEY_BYTES, StateDirectory
 from syncpoint._operations.server.access.tokens import Principal, Role
 from syncpoint._operations.server.errors import HTTPProblem
-from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.errors import ConfigurationError
 
 ROOT = Principal("root", Role.ADMIN, "terminal")

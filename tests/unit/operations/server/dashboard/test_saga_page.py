@@ -9,10 +9,10 @@ import re
 import pytest
 
 from syncpoint import Coordinator
+from syncpoint._operations.cli import main
 from syncpoint._operations.lra.manager import parse_run_id
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint._operations.server.dashboard.saga_chart import MAX_ROWS, TimeAxis
-from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.engine.visibility import describe_commit
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.time_format import DAY_MS, format_moment, format_span

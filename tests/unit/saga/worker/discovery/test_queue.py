@@ -13,7 +13,7 @@ from uuid import uuid4
 import pytest
 
 from syncpoint import Coordinator, SagaCompensated, Sagas, Settings, TransactionError
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 from syncpoint.coordinator.log.memory import MemoryLog, new_log_state
 from syncpoint.coordinator.members.memory import MemoryMembership
 from syncpoint.saga.worker.discovery.queue import MAX_REWIND_DELAY, PASSED_ON, WorkQueue
