@@ -19,7 +19,7 @@ from syncpoint.adapter import (
 )
 from syncpoint.coordinator.runtime.callers import get_runner
 
-from . import pending_changes, sqlalchemy_compat
+from . import sqlalchemy_compat
 from .after_end import forget_vote, watch_after_vote
 from .enlisted_connection import ConnectionGuard, is_write_statement
 from .expiry import commit_without_expiry, expire_deferred, has_pydantic_objects, load_columns
@@ -35,6 +35,7 @@ from .scope import (
     guards,
     reject_use_in_ended_block,
 )
+from .session_contents import list_changed
 from .shared_connection import (
     doom,
     refuse,
@@ -142,7 +143,7 @@ class SessionGuard(Guard):
         if not session.in_transaction():
             return False
         is_sharded = bool(sqlalchemy_compat.list_shards(session))
-        for each in pending_changes.list_changed(session):
+        for each in list_changed(session):
             options: Any = {"instance": each} if is_sharded else {}
             if session.get_bind(object_mapper(each), **options).dialect is not dialect:
                 return True

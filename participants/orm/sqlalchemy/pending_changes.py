@@ -19,15 +19,11 @@ from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
 from ..savepoint_statements import note_write
 from .savepoints import name_database
+from .session_contents import list_changed
 
 _Blocks = WeakKeyDictionary[InstanceState[Any], Savepoint | None]
 _BLOCKS = "blocks of changes"
 """The key in `adapter_state` of the block in which each unflushed object was changed."""
-
-
-def list_changed(session: Session) -> tuple[Any, ...]:
-    """Return the objects that a flush would insert, delete or update."""
-    return (*session.new, *session.deleted, *filter(session.is_modified, session.dirty))
 
 
 def note_change(

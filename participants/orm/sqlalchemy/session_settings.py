@@ -27,8 +27,8 @@ from .local_settings import (
     may_change_settings,
     read_settings,
 )
-from .savepoints import list_binds
 from .scope import guards
+from .session_contents import list_binds
 from .sqlalchemy_compat import (
     get_ended_block,
     has_begun,
