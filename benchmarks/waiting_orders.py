@@ -6,9 +6,6 @@
 Each order calls a saga of the stock service, which starts only after both measurements. The exit
 status is 1 if a ratio exceeds 1.5, or the orders do not all complete.
 
-A worker also reconciles the index of due times, which with many sagas is too rare to fall into a
-measurement. The last column adds the average cost of one such pass in ten minutes.
-
 Needs Linux, for /proc.
 """
 
@@ -30,10 +27,8 @@ import psycopg
 from benchmarks.cluster_scale import counting_log_requests, read_cpu_seconds, read_wakeups
 from syncpoint import Coordinator, Sagas
 from syncpoint._operations.server.monitor.poller import ClusterPoller
-from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.runtime.scheduling import stop_tasks
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from syncpoint.saga.worker.discovery.scanner import MAX_RECONCILE_DELAY
 from tests.support.servers.etcd import EmbeddedEtcd
 
 FEW = 10
@@ -146,13 +141,6 @@ class Orders:
         if not count:
             await asyncio.sleep(seconds)
 
-    async def reconcile(self) -> None:
-        after = None
-        while after := await self.sagas._runtime.engine().journal.reconcile_due_times(
-            after, PAGE_SIZE
-        ):
-            pass
-
     async def have_ended(self) -> bool:
         return not (
             await self.sagas._runtime.engine().journal.sagas(None, 1, unended_only=True)
@@ -189,13 +177,12 @@ async def measure(log: PostgresLog | EtcdLog, work: Awaitable[None], seconds: fl
     return {name: (after[name] - before[name]) / seconds for name in before}
 
 
-def print_table(orders: int, few: Counters, many: Counters, reconciliation: Counters) -> None:
-    print(f"| per second | {FEW} orders | {orders:,} orders | ratio | with reconciliation |")
-    print("|---|---|---|---|---|")
+def print_table(orders: int, few: Counters, many: Counters) -> None:
+    print(f"| per second | {FEW} orders | {orders:,} orders | ratio |")
+    print("|---|---|---|---|")
     for name, base in few.items():
         ratio = many[name] / base
-        total = ratio + reconciliation[name] / base
-        print(f"| {name} | {base:.1f} | {many[name]:.1f} | {ratio:.2f} | {total:.2f} |", flush=True)
+        print(f"| {name} | {base:.1f} | {many[name]:.1f} | {ratio:.2f} |", flush=True)
 
 
 async def run(log: PostgresLog | EtcdLog, options: argparse.Namespace) -> bool:
@@ -214,16 +201,13 @@ async def run(log: PostgresLog | EtcdLog, options: argparse.Namespace) -> bool:
             receiving = orders.receive(options.arrivals, options.seconds)
             loads.append(await measure(log, receiving, options.seconds))
         few, many = loads
-        reconciliation = await measure(log, orders.reconcile(), MAX_RECONCILE_DELAY)
-        print_table(options.orders, few, many, reconciliation)
+        print_table(options.orders, few, many)
         began = time.monotonic()
         async with build_stock(log.url):
             await wait_until(orders.have_ended)
         completed = orders.count_completed()
     print(f"{completed:,} orders completed {time.monotonic() - began:.0f} s after stock started")
-    return completed == orders.placed and all(
-        many[name] + reconciliation[name] <= MAX_RATIO * few[name] for name in few
-    )
+    return completed == orders.placed and all(many[name] <= MAX_RATIO * few[name] for name in few)
 
 
 def main() -> None:

@@ -10,9 +10,7 @@ import pytest
 from syncpoint.coordinator.barrier import BarrierRow
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.log.memory import MemoryLog
-from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import RunId, SagaStart, id_floor
-from syncpoint.coordinator.version import RELEASE
 from syncpoint.participants.postgres.sql.barrier_table import TABLE
 from syncpoint.saga.journal import retention
 from tests.support.participants.postgres.barriers import accounts, balance, connected, take
@@ -37,12 +35,11 @@ async def log(accounts, database):
     return log
 
 
-async def purge(accounts, log, *numbers, release=RELEASE, cursor=None):
+async def purge(accounts, log, *numbers, cursor=None):
     for number in numbers:
         await log.append(RUNS[number], min(number, 1), b"last", ended_ms=1)
     await log.forget_sagas(100, ended_before_ms=2)
-    members = [Heartbeat(0, 0, release=release)]
-    return await retention.purge_barrier_rows(accounts.barriers, log, RUNS[10], members, 2, cursor)
+    return await retention.purge_barrier_rows(accounts.barriers, log, RUNS[10], 2, cursor)
 
 
 def list_kept(database):
@@ -88,12 +85,6 @@ async def test_ranges_merge_and_go_when_the_horizon_passes(accounts, database, l
         await purge(accounts, log, *numbers)
         assert count_ranges(database) == ranges
     assert list_kept(database) == [8, 9]
-
-
-@pytest.mark.parametrize("release", ["", "0.4.0"])
-async def test_rows_stay_while_an_earlier_release_runs(accounts, database, log, release):
-    await purge(accounts, log, 1, release=release)
-    assert 1 in list_kept(database)
 
 
 @pytest.mark.parametrize("seed", range(4))

@@ -30,5 +30,5 @@ async def test_barrier_rows_of_running_saga_outlast_the_retention() -> None:
     purged, running, cutoff = (RunId(id_floor(start_ms + offset)) for offset in range(3))
     await log.start_saga(SagaStart("order-17", running, "place_order"), b"first entry")
     table = BarrierTable(purged, running)
-    await purge_barrier_rows(table, log, cutoff, members=(), batch_size=10)
+    await purge_barrier_rows(table, log, cutoff, batch_size=10)
     assert table.runs == {running}

@@ -8,6 +8,7 @@ import apsw
 import pytest
 from msgspec.structs import replace
 
+from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log.memory import MemoryLog
 from syncpoint.coordinator.log.sqlite import schema
 from syncpoint.coordinator.log.sqlite.journals import SQLiteJournals
@@ -111,23 +112,20 @@ async def test_dead_service_causes_at_most_one_warning(
     assert not calls
 
 
-@pytest.mark.parametrize(("marks", "scans"), [(0, 5), (32, 8), (100, 12)])
-async def test_reconciliation_gets_rarer_with_the_backlog_up_to_a_bound(marks, scans, monkeypatch):
+async def test_reconciliation_runs_once_and_resumes_after_an_outage(monkeypatch):
     shop = Shop()
-    interval = shop.coordinator.settings.sweep_interval
-    monkeypatch.setattr(scanner, "MAX_RECONCILE_DELAY", 12 * interval)
+    pages = []
+
+    async def reconcile(log, after, limit):
+        pages.append(after)
+        if len(pages) == 2:
+            raise LogUnavailable("the log is down")
+        return None if after else "first page"
+
+    monkeypatch.setattr(MemoryLog, "reconcile_due_times", reconcile)
     async with shop.coordinator:
-        log = shop.coordinator.engine().log
-        for number in range(marks):
-            await log.start_saga(build_queued(number))
-        times = []
-
-        async def reconcile(after, limit):
-            times.append(asyncio.get_running_loop().time())
-
-        monkeypatch.setattr(log, "reconcile_due_times", reconcile)
-        await asyncio.sleep(3 * scans * interval)
-    assert scans <= (times[1] - times[0]) / interval <= scans + 2
+        await asyncio.sleep(30 * shop.coordinator.settings.sweep_interval)
+    assert pages == [None, "first page", "first page"]
 
 
 async def test_scan_reads_only_the_head_of_a_limits_backlog():
