@@ -14,6 +14,7 @@ import pytest
 
 from syncpoint import Coordinator, SagaCompensated, Sagas, Unknown
 from syncpoint.saga.core.events import FunctionReturned
+from syncpoint.saga.serialization.signature import get_definition
 from tests.integration.howto.page import DOCS, blocks
 from tests.integration.howto.saga_examples import export_new_log, read_example
 from tests.support.saga.manual_run import ManualRun, new_sagas
@@ -53,7 +54,7 @@ def examples() -> dict[str, Any]:
     names: dict[str, Any] = {"sagas": new_sagas(), "asyncio": asyncio, "__name__": "shown"}
     for block in (PARALLEL, SYNC, VERSIONED):
         run(block, names)
-    names["sagas"].check()
+    names["sagas"]._registry.check()
     return names
 
 
@@ -121,7 +122,7 @@ async def test_example_compensates_unknown_outcome_by_key(tmp_path: Path) -> Non
 def test_example_sets_defaults_for_steps() -> None:
     names: dict[str, Any] = {"Sagas": Sagas, "coordinator": Coordinator("memory:", cluster="page")}
     run(DEFAULTS + PARALLEL, names)
-    options = names["fetch_price"].options
+    options = get_definition(names["fetch_price"]).options
     assert (options.backoff, options.timeout) == (2, 20)
 
 

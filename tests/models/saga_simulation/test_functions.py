@@ -25,7 +25,7 @@ from tests.support.saga.programs import Call, Gather, Program, Sequence, perform
 
 
 def arguments(program: Program) -> bytes:
-    return perform.parameters.encode((program,), {})[0]
+    return get_definition(perform).arguments_codec.encode((program,), {})[0]
 
 
 def run_program(program: Program, chance: Random, turns: int = 10_000) -> History:

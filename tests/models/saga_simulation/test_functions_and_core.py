@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from syncpoint.saga.core.model import SagaState, StepEnded, StepResult
 from syncpoint.saga.core.state import SagaJournalState
+from syncpoint.saga.serialization.signature import get_definition
 from tests.support.saga.programs import Program, perform, programs, sagas
 from tests.support.saga.worker import SimulatedWorker
 
@@ -17,7 +18,7 @@ randoms = st.integers(0, 2**32).map(Random)
 
 
 def make_worker(program: Program, chance: Random) -> SimulatedWorker:
-    arguments, _ = perform.parameters.encode((program,), {})
+    arguments, _ = get_definition(perform).arguments_codec.encode((program,), {})
     return SimulatedWorker(sagas, perform, arguments, chance)
 
 

@@ -90,11 +90,11 @@ class History:
         assert isinstance(command, StepCommand)
         if key in self._given_up and not command.kind.retriable:
             return StepAbandoned()
-        step = self._steps[command.name]
+        step = get_definition(self._steps[command.name])
         if command.kind.retriable or rng.random() < 0.7:
-            return StepResult(step.result.encode(f"{rng.randrange(100)}"))
+            return StepResult(step.result_codec.encode(f"{rng.randrange(100)}"))
         if rng.random() < 0.5:
-            return DeclaredError(step.errors.encode(step.errors.classes[0]("no")))
+            return DeclaredError(step.error_codec.encode(step.error_codec.classes[0]("no")))
         return StepFailure("OSError", "gone")
 
     def _respond(self, key: StepId, response: CommandResponse, clock_ms: int) -> None:

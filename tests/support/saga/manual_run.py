@@ -35,7 +35,7 @@ class ManualRun:
     def __init__(
         self, sagas: Sagas, saga: SagaFunction[..., Any, Any], *args: Any, run: str = "run"
     ) -> None:
-        data, _ = saga.parameters.encode(args, {})
+        data, _ = get_definition(saga).arguments_codec.encode(args, {})
         self.sagas = sagas
         self.run = FunctionRunner(get_definition(saga), data, run)
         self.now_ms = START_MS
@@ -49,10 +49,12 @@ class ManualRun:
 
     def result(self, step: str, value: Any = None) -> list[str]:
         """Complete the first pending call of a step with `value`."""
-        return self._end(step, StepResult(self.sagas._registry.steps[step].result.encode(value)))
+        codec = self.sagas._registry.get_step(step).result_codec
+        return self._end(step, StepResult(codec.encode(value)))
 
     def declared(self, step: str, error: Exception) -> list[str]:
-        return self._end(step, DeclaredError(self.sagas._registry.steps[step].errors.encode(error)))
+        codec = self.sagas._registry.get_step(step).error_codec
+        return self._end(step, DeclaredError(codec.encode(error)))
 
     def failed(self, step: str, error: str = "OSError", message: str = "gone") -> list[str]:
         return self._end(step, StepFailure(error, message))
@@ -91,7 +93,7 @@ class ManualRun:
         match command:
             case StepCommand(key, name, arguments):
                 self.open[key] = command
-                args, kwargs = self.sagas._registry.steps[name].parameters.decode(arguments)
+                args, kwargs = self.sagas._registry.get_step(name).arguments_codec.decode(arguments)
                 return f"{name}({', '.join(map(str, [*args, *kwargs.values()]))})"
             case TimerCommand(key, seconds):
                 self.open[key] = command

@@ -147,11 +147,11 @@ class SimulatedWorker:
             )
 
     def _random_response(self, name: str, operation: OperationKind) -> StepOutcome:
-        chance, step = self._chance, self._sagas._registry.steps[name]
+        chance, step = self._chance, self._sagas._registry.get_step(name)
         if chance.random() < 0.2:
             return StepFailure("OSError", "gone")
         if operation is OperationKind.COMPENSATION:
             return StepResult(b"")
-        if step.errors.classes and chance.random() < 0.2:
-            return DeclaredError(step.errors.encode(step.errors.classes[0]("no")))
-        return StepResult(step.result.encode(str(chance.randrange(100))))
+        if step.error_codec.classes and chance.random() < 0.2:
+            return DeclaredError(step.error_codec.encode(step.error_codec.classes[0]("no")))
+        return StepResult(step.result_codec.encode(str(chance.randrange(100))))

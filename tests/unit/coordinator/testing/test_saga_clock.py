@@ -11,6 +11,7 @@ import pytest
 
 from syncpoint import Coordinator, SagaCompensated, Sagas, TransactionError
 from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.saga.serialization.signature import get_definition
 from syncpoint.testing import coordinator, saga_clock
 
 DAY = timedelta(days=1)
@@ -191,4 +192,5 @@ def test_step_defaults_are_validated_and_skipped_where_inapplicable() -> None:
     @sagas.step(pivot=True, timeout=5)
     async def charge(cents: int) -> None: ...
 
-    assert (charge.options.attempts, charge.options.timeout) == (None, 5)
+    options = get_definition(charge).options
+    assert (options.attempts, options.timeout) == (None, 5)

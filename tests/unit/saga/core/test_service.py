@@ -23,6 +23,7 @@ from syncpoint.saga.core.service import (
 )
 from syncpoint.saga.journal import codec
 from syncpoint.saga.journal.store import get_service
+from syncpoint.saga.serialization.signature import get_definition
 from syncpoint.saga.worker.discovery import scanner
 from tests.support.saga.ordering import Order, Shop
 from tests.support.virtual_time import virtual_clock
@@ -167,7 +168,8 @@ async def test_legacy_saga_belongs_to_service_with_its_function() -> None:
     async with shop.coordinator:
         engine = shop.sagas._runtime.engine()
         run = RunId(engine.transactions.ids.generate())
-        arguments, digest = shop.place_order.parameters.encode((Order("ada"),), {})
+        arguments_codec = get_definition(shop.place_order).arguments_codec
+        arguments, digest = arguments_codec.encode((Order("ada"),), {})
         body = codec.encode_start(codec.SagaStartRecord(arguments, digest), run=run)
         await engine.journal.start_saga(SagaStart("order-42", run, "place_order", body))
         assert await shop.place_order.with_id("order-42")(Order("ada")) == "receipt for 1.5 kg"

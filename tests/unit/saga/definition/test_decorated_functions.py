@@ -6,9 +6,7 @@ import functools
 from copy import copy
 from unittest.mock import patch
 
-import pytest
-
-from syncpoint import ConfigurationError, Coordinator, Sagas
+from syncpoint import Coordinator, Sagas
 from syncpoint.testing import mock_step
 from tests.support.saga.manual_run import new_sagas
 from tests.support.virtual_time import virtual_clock
@@ -54,12 +52,3 @@ def test_wrapper_of_step_gets_its_name_and_function() -> None:
     step = new_sagas().step(name="twice", harmless=True)(double)
     wrapper = functools.wraps(step)(lambda: None)
     assert (wrapper.__name__, wrapper.name, wrapper.function) == ("double", "twice", double)
-
-
-def test_released_members_of_replaced_saga_name_its_successor() -> None:
-    sagas = new_sagas()
-    earlier = sagas.saga(double)
-    later = sagas.saga(double)
-    assert earlier.replaced_by is later
-    with pytest.raises(ConfigurationError, match="two functions are named double"):
-        earlier.check_not_replaced()

@@ -22,6 +22,7 @@ from syncpoint.participants.memory import Memory
 from syncpoint.saga.core.events import FunctionReturned
 from syncpoint.saga.core.model import StepMode
 from syncpoint.saga.definition.step import Unknown
+from syncpoint.saga.serialization.signature import get_definition
 from tests.support.saga.manual_run import ManualRun, new_sagas
 from tests.support.virtual_time import virtual_clock
 
@@ -78,13 +79,16 @@ def test_invalid_step_options_are_rejected(sagas: Sagas, options: dict[str, Any]
 
 
 def test_step_options_map_to_policy(sagas: Sagas) -> None:
-    policy = sagas.step(barrier=Memory("db"), attempts=3, compensation_attempts=9)(reserve).policy
+    def get_policy(**options: Any) -> Any:
+        return get_definition(sagas.step(**options)(reserve)).policy
+
+    policy = get_policy(barrier=Memory("db"), attempts=3, compensation_attempts=9)
     assert (policy.mode, policy.resource) == (StepMode.BARRIER, "db")
     assert (policy.parks_after, policy.compensation_attempts, policy.compensatable) == (3, 9, False)
-    assert sagas.step(retriable=True)(reserve).policy.attempts == 0
-    assert sagas.step(pivot=True)(reserve).policy.attempts == 0
-    assert sagas.step(pivot=True, transactional=True, attempts=2)(reserve).policy.parks_after == 2
-    compensating = sagas.step(attempts=3, exhausted="compensate")(reserve).policy
+    assert get_policy(retriable=True).attempts == 0
+    assert get_policy(pivot=True).attempts == 0
+    assert get_policy(pivot=True, transactional=True, attempts=2).parks_after == 2
+    compensating = get_policy(attempts=3, exhausted="compensate")
     assert (compensating.attempts, compensating.parks_after, policy.attempts) == (3, 0, 0)
 
 
@@ -165,7 +169,7 @@ def test_compensation_with_wrong_signature_is_rejected(
 def test_transactional_compensation_needs_no_unknown(sagas: Sagas) -> None:
     step = sagas.step(transactional=True)(reserve)
     assert step.compensation(without_unknown) is without_unknown
-    assert step.policy.compensatable
+    assert get_definition(step).policy.compensatable
     with pytest.raises(ConfigurationError, match="has two compensations"):
         step.compensation(without_unknown)
 
@@ -201,10 +205,10 @@ def test_forward_reference_is_resolved_lazily(sagas: Sagas) -> None:
 
     globals()["Elsewhere"] = Order
     try:
-        data, _ = late.parameters.encode((Order("1"),), {})
+        data, _ = get_definition(late).arguments_codec.encode((Order("1"),), {})
     finally:
         del globals()["Elsewhere"]
-    assert late.parameters.decode(data) == ([Order("1")], {})
+    assert get_definition(late).arguments_codec.decode(data) == ([Order("1")], {})
 
 
 async def reads_the_clock() -> None:
@@ -322,10 +326,11 @@ def test_step_binds_recorded_arguments(sagas: Sagas) -> None:
     def discount(result: Reservation | Unknown, order: Order, by: int = 1, *, name: str) -> None:
         results.append(result)
 
-    data, _ = count.parameters.encode((Order("1"),), {"name": "x"})
-    assert count.bind(data)() == Reservation("1 1 x")
-    count.bind_compensation(count.result.encode(Reservation("r")), data)()
-    count.bind_compensation(None, data)()
+    step = get_definition(count)
+    data, _ = step.arguments_codec.encode((Order("1"),), {"name": "x"})
+    assert step.bind_arguments(data)() == Reservation("1 1 x")
+    step.bind_compensation(step.result_codec.encode(Reservation("r")), data)()
+    step.bind_compensation(None, data)()
     assert results[0] == Reservation("r")
     assert isinstance(results[1], Unknown)
 
@@ -367,9 +372,10 @@ async def test_methods_bind_to_registered_instance() -> None:
     sagas._registry.check()
     played = ManualRun(sagas, shop.place, Order("1"))
     assert played.asked == ["OrderService.reserve(Order(id='1'))"]
-    data, _ = shop.reserve.parameters.encode((Order("1"),), {})
-    assert await shop.reserve.bind(data)() == "main 1"
-    await shop.reserve.bind_compensation(shop.reserve.result.encode("main 1"), data)()
+    step = get_definition(shop.reserve)
+    data, _ = step.arguments_codec.encode((Order("1"),), {})
+    assert await step.bind_arguments(data)() == "main 1"
+    await step.bind_compensation(step.result_codec.encode("main 1"), data)()
     assert shop.undone == ["main 1 1"]
     assert played.result("OrderService.reserve", "main 1") == ["OrderService.greet(main 1)"]
     played.result("OrderService.greet", "hello")

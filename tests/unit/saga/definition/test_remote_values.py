@@ -18,6 +18,7 @@ import pytest
 from syncpoint import ConfigurationError, Coordinator, Sagas, TransactionError
 from syncpoint.coordinator.values import stored
 from syncpoint.saga.serialization.exceptions import DeclaredErrorCodec
+from syncpoint.saga.serialization.signature import get_definition
 from syncpoint.saga.serialization.values import InputArguments
 
 NOON = datetime(2026, 6, 1, 12, tzinfo=ZoneInfo("Europe/Paris"))
@@ -124,11 +125,11 @@ def declare(annotation, *, is_remote):
 
     async def echo(value: annotation, unused: int = 0) -> annotation: ...
 
-    return sagas.remote("stock")(echo) if is_remote else sagas.saga(echo)
+    return get_definition(sagas.remote("stock")(echo) if is_remote else sagas.saga(echo))
 
 
 def send(remote, value):
-    return InputArguments(remote.export_arguments(remote.parameters.encode((value,), {})[0]))
+    return InputArguments(remote.export_arguments(remote.arguments_codec.encode((value,), {})[0]))
 
 
 @pytest.mark.parametrize("name", define_values())
@@ -139,15 +140,15 @@ def test_value_crosses_as_an_argument_and_as_a_result(name):
     called = declare(other_type, is_remote=False)
     sent = send(remote, own_value)
     assert list(stored.parse(sent)) == ["value"]
-    assert called.parameters.decode(sent) == ([other_value, 0], {})
-    result = remote.import_result("child", called.result.encode(other_value))
-    assert remote.result.decode(result) == own_value
+    assert called.arguments_codec.decode(sent) == ([other_value, 0], {})
+    result = remote.import_result("child", called.result_codec.encode(other_value))
+    assert remote.result_codec.decode(result) == own_value
 
 
 def receive(annotation, other_annotation, value):
     remote = declare(annotation, is_remote=True)
-    recorded = declare(other_annotation, is_remote=False).result.encode(value)
-    return remote.result.decode(remote.import_result("child", recorded))
+    recorded = declare(other_annotation, is_remote=False).result_codec.encode(value)
+    return remote.result_codec.decode(remote.import_result("child", recorded))
 
 
 def test_union_keeps_aliased_fields_if_the_services_name_its_classes_differently():
@@ -198,7 +199,7 @@ def test_secret_stays_masked_in_the_childs_arguments():
 def test_result_passes_the_callers_validators():
     annotation, parcel = define_values()["model"]
     free = parcel.model_copy(update={"price": Decimal(0)})
-    recorded = declare(annotation, is_remote=False).result.encode(free)
+    recorded = declare(annotation, is_remote=False).result_codec.encode(free)
     with pytest.raises(ConfigurationError, match="greater than 0"):
         declare(annotation, is_remote=True).import_result("child", recorded)
 
@@ -206,4 +207,4 @@ def test_result_passes_the_callers_validators():
 def test_bytes_that_a_model_cannot_read_are_rejected_at_the_call():
     annotation, _ = define_values()["model"]
     with pytest.raises(TransactionError, match="val_json_bytes"):
-        declare(annotation, is_remote=True).parameters.encode((annotation(label=b"\xff"),), {})
+        declare(annotation, is_remote=True).arguments_codec.encode((annotation(label=b"\xff"),), {})

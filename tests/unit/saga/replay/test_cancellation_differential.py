@@ -175,7 +175,7 @@ def run_as_saga(seed, recorded=()):
     now_ms = journal[-1].clock_ms if journal else START_MS
     token = f"{len(journal):016x}"
     machine = SagaStateMachine(token, "member", START_MS)
-    arguments, _ = perform.parameters.encode((seed,), {})
+    arguments, _ = get_definition(perform).arguments_codec.encode((seed,), {})
     function = EvictableFunction(get_definition(perform), arguments, "run", SagaThreadPool(1))
     inputs = deque([events.JournalLoaded(tuple(journal))])
     while True:
@@ -196,7 +196,7 @@ def run_as_saga(seed, recorded=()):
                             started[arguments_of(event)[0]] = round((now_ms - START_MS) / 1000)
                 case events.CallStep(call, operation):
                     _, seconds, fails = arguments_of(call)
-                    error = DeclaredError(step.errors.encode(Declined()))
+                    error = DeclaredError(get_definition(step).error_codec.encode(Declined()))
                     outcome = error if fails else StepResult(b"null")
                     end_ms = now_ms + seconds * 1000
                     due[call.step] = events.CallCompleted(call.step, operation, outcome, end_ms)
@@ -213,7 +213,7 @@ def run_as_saga(seed, recorded=()):
 
 
 def arguments_of(call):
-    args, kwargs = sagas._registry.steps[call.name].parameters.decode(call.arguments)
+    args, kwargs = sagas._registry.get_step(call.name).arguments_codec.decode(call.arguments)
     return [*args, *kwargs.values()]
 
 

@@ -108,7 +108,7 @@ def test_declared_error_that_ends_saga_is_decodable() -> None:
     assert isinstance(played.outcome, FunctionRaised)
     cause = played.outcome.cause
     assert (cause.error, cause.message, cause.step) == ("SoldOut", "yesterday", "book")
-    assert isinstance(sagas._registry.steps["book"].errors.decode(cause.value), SoldOut)
+    assert isinstance(sagas._registry.get_step("book").error_codec.decode(cause.value), SoldOut)
 
 
 def test_wait_first_completed_abandons_other_steps() -> None:
@@ -138,7 +138,7 @@ def test_as_completed_starts_in_list_order() -> None:
     played = ManualRun(sagas, all_of_them)
     assert played.asked == [f"book({chr(97 + number)})" for number in range(20)]
     for number in reversed(range(20)):
-        result = StepResult(sagas._registry.steps["book"].result.encode(chr(97 + number)))
+        result = StepResult(sagas._registry.get_step("book").result_codec.encode(chr(97 + number)))
         played.answer(list(played.open)[number], result)
     assert played.outcome == FunctionReturned(b'"tsrqponmlkjihgfedcba"')
 

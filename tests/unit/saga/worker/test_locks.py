@@ -120,3 +120,7 @@ async def test_parked_saga_keeps_lock() -> None:
         with pytest.raises(CompensationFailed):
             await change_order()
         assert await is_held(coordinator)
+
+
+def test_saga_lock_keeps_the_module_that_journals_record() -> None:
+    assert SagaLock.__module__ == "syncpoint.saga.worker.locks"
