@@ -43,6 +43,8 @@ ORDERS = {
 
 BLOCKED = ("in step", "behind barrier", "compensating", "events queued")
 PURCHASES = ("no events", "some events", "events queued")
+RELEASED_NAMES = {"IdempotencyKeyConflict": "AnotherRequest", "LockTimeout": "LockNotTaken"}
+"""The `__name__` of these exceptions in 0.9.0."""
 
 
 class Depot:
@@ -83,7 +85,7 @@ class Depot:
 
 def raises(name: str) -> pytest.RaisesExc[RemoteError]:
     """Expect a command to raise the exception class with this name."""
-    return pytest.raises(RemoteError, match=f"^{name}: ")
+    return pytest.raises(RemoteError, match=f"^({name}|{RELEASED_NAMES.get(name, name)}): ")
 
 
 def waits_for(process: Process, saga: str, text: str) -> list[str]:
@@ -166,7 +168,7 @@ def _check_locks(depot: Depot, finisher: Process, tokens: dict[str, int]) -> Non
 def _check_keys(finisher: Process) -> None:
     for name in ("paid", "pay decided", "pay undecided"):
         assert finisher.call("pay", name) == {"name": name, "amount": 7}
-        with raises("AnotherRequest"):
+        with raises("IdempotencyKeyConflict"):
             finisher.call("pay", name, 8)
     with raises("AlreadyDecided"):
         finisher.call("note", "noted")
@@ -194,9 +196,9 @@ def _check_purchases(finisher: Process) -> None:
     assert finisher.call("saga", "no events", "progress") == "needs approval"
     assert finisher.call("saga", "some events", "progress") == "approved by ada"
     for saga in ("no events", "some events"):
-        with raises("LockNotTaken"):  # a saga keeps its lock when its process dies
+        with raises("LockTimeout"):  # a saga keeps its lock when its process dies
             finisher.call("acquire", f"purchase/{saga}", 3600, 0)
-    with raises("AnotherRequest"):
+    with raises("IdempotencyKeyConflict"):
         finisher.call("send", "some events", "paid", 9, "deposit")
     finisher.call("send", "no events", "approved", {"by": "bob"}, "approval")
     for saga in ("no events", "some events"):

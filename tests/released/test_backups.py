@@ -18,8 +18,8 @@ from tests.support.servers.postgres import query
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("writer", ["0.4.0", "current"])
-async def test_dump_is_recognized_and_restored(v0_4_0, postgres_server, tmp_path, writer):
+@pytest.mark.parametrize("writer", ["0.9.0", "current"])
+async def test_dump_is_recognized_and_restored(v0_9_0, postgres_server, tmp_path, writer):
     with (
         empty_deployment(tmp_path / "source", "colocated", postgres_server) as source,
         empty_deployment(tmp_path / "copy", "colocated", postgres_server) as copy,
@@ -33,7 +33,7 @@ async def test_dump_is_recognized_and_restored(v0_4_0, postgres_server, tmp_path
             backup = tmp_path / "backup"
             line = "-m", "syncpoint", "backup", "dump", backup, "--config", source.write_config()
             path = f"{postgres_server._bin_dir}{os.pathsep}{os.environ['PATH']}"
-            await asyncio.to_thread(run, v0_4_0, *line, cwd=tmp_path, variables={"PATH": path})
+            await asyncio.to_thread(run, v0_9_0, *line, cwd=tmp_path, variables={"PATH": path})
         for name, url in copy.urls.items():
             run_tool(postgres_server, "pg_restore", *options, "-d", url, backup / f"{name}.dump")
         if writer == "current":

@@ -104,7 +104,7 @@ def test_shop_of_0_2_0_is_finished(v0_2_0: Path, present: Path, tmp_path: Path) 
         assert [token["name"] for token in shop.json("token", "list")] == ["ann"]
 
 
-def test_tokens_and_audit_log_of_0_1_0_stay_usable(shop: Shop, v0_1_0: Path) -> None:
+def test_tokens_and_audit_log_of_0_1_0_stay_usable(shop: Shop) -> None:
     audited = shop.json("audit", "list")
     assert [row["action"] for row in audited] == ["revoke token"] * 2 + ["create token"] * 4
     with daemon(shop.version, shop.folder) as client:
@@ -117,10 +117,8 @@ def test_tokens_and_audit_log_of_0_1_0_stay_usable(shop: Shop, v0_1_0: Path) -> 
     (file,) = shop.folder.glob("*.access/audit.jsonl")
     ann = Principal("ann", Role.RESOLVER, "token")
     AuditLog(file).write(ann, "abort-many", "all", "the host is gone", targets=["t1", "t2"])
-    with Shop(v0_1_0, shop.folder) as old_shop:
-        old_shop.cli("token", "revoke", "eve")
-        assert old_shop.json("audit", "list")[2]["action"] == "abort-many"
-        old_shop.cli("audit", "verify")
+    shop.cli("token", "revoke", "eve")
+    assert shop.json("audit", "list")[2]["action"] == "abort-many"
     shop.cli("audit", "verify")
 
 

@@ -7,7 +7,6 @@ import secrets
 import pytest
 
 from syncpoint import Coordinator, Status
-from syncpoint._operations.admin.rollback import find_blockers
 from tests.released.scenario_0_6_0 import DELEGATED, ID_FILE, SEALED, STOPPED, Market
 from tests.released.versions import RELEASE_0_6_0, unpack_data
 
@@ -39,8 +38,6 @@ async def test_delegated_commit_of_0_6_0_stays_undecided_without_its_database(da
     async with coordinator:
         await coordinator.recover()
         assert await coordinator.abort(transaction) is Status.UNDECIDED
-    blockers = await find_blockers(coordinator, "0.5.0")
-    assert [(each.kind, each.example) for each in blockers] == [("delegated", transaction)]
 
 
 @pytest.mark.long

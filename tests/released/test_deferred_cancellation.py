@@ -9,8 +9,11 @@ from tests.support.marks import long
 
 PROGRAM = """
 import asyncio, os, sys
-from coordinator import Coordinator, Settings
-from saga import Sagas
+try:
+    from syncpoint import Coordinator, Sagas, Settings
+except ModuleNotFoundError:  # 0.1.0
+    from coordinator import Coordinator, Settings
+    from saga import Sagas
 
 action = sys.argv[1]
 settings = Settings(sweep_interval=0.05)

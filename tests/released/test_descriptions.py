@@ -1,4 +1,4 @@
-"""Names survive `kill -9` on every log, beside a transaction of 0.2.0, which has none."""
+"""Names survive `kill -9` on every log, after a transaction of 0.2.0, which has none."""
 
 from __future__ import annotations
 

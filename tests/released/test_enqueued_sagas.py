@@ -36,7 +36,7 @@ async def write():
     await sagas.enqueue("job", {"earliest": 0}, id="named", ahead=hour)
     await job.with_id("later").ahead(hour).at(timedelta(seconds=3)).enqueue(time.time() + 2.9)
     await job.with_id("woken").ahead(hour).enqueue(0.0)
-    log = coordinator.engine().log
+    log = coordinator._require_engine().log
     assert await log.set_due_time((await log.find_saga("woken")).start.run, 0, WOKEN_AHEAD)
 
 async def read():

@@ -68,7 +68,7 @@ async def main():
         if action == "quote":
             print((await quote()).tzinfo)
         elif action == "crash":  # after the step's commit, before the journal has its result
-            from coordinator import failpoint
+            from syncpoint.coordinator.runtime import failpoint
             failpoint.reach = lambda point, *_: point == "call:after" and os._exit(0)
             await order.with_id("s")()
         elif action == "outage":

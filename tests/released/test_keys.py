@@ -12,8 +12,12 @@ pytestmark = pytest.mark.long
 
 PROGRAM = """
 import asyncio, sys
-from coordinator import Coordinator
-from participants.memory import Memory
+try:
+    from syncpoint import Coordinator
+    from syncpoint.testing import Memory
+except ModuleNotFoundError:  # 0.1.0
+    from coordinator import Coordinator
+    from participants.memory import Memory
 
 coordinator = Coordinator(sys.argv[1], cluster="shop", participants=[Memory("stock")])
 by_key = {"idempotency_key": lambda key, *_: key}

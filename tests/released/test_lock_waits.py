@@ -18,7 +18,7 @@ from syncpoint import Coordinator
 
 async def main():
     async with Coordinator.from_config("syncpoint.toml") as coordinator:
-        await coordinator.engine().members.publish_waits(b"\\xff left behind")
+        await coordinator._require_engine().members.publish_waits(b"\\xff left behind")
         os._exit(0)
 
 asyncio.run(main())

@@ -12,8 +12,11 @@ pytestmark = pytest.mark.long
 
 PROGRAM = """
 import asyncio, sys, time
-from coordinator import Coordinator, TransactionError
-from saga import Sagas
+try:
+    from syncpoint import Coordinator, Sagas, TransactionError
+except ModuleNotFoundError:  # 0.1.0
+    from coordinator import Coordinator, TransactionError
+    from saga import Sagas
 
 coordinator = Coordinator("sqlite:///log.db", cluster="shop")
 sagas = Sagas(coordinator)

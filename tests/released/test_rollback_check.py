@@ -87,6 +87,10 @@ async def job(name: str) -> str:
     await (hold_limit if name == "limit" else hold)(name)
     return name
 
+def get_log():
+    get_engine = getattr(coordinator, "_require_engine", None) or coordinator.engine  # 0.5.0
+    return get_engine().log
+
 async def until(condition):
     while not condition():
         await asyncio.sleep(0.02)
@@ -105,13 +109,13 @@ async def leave(name):
     elif name == "marked":
         from syncpoint._operations.admin.interventions import Intervention, apply_intervention
         mark = Intervention("succeed", "ada", "done by hand")
-        while not (await apply_intervention(coordinator.engine().log, name, mark)).event:
+        while not (await apply_intervention(get_log(), name, mark)).event:
             await asyncio.sleep(0.02)
     await until(lambda: name in held)
 
 async def has_stopped(name):
     '''Return whether the release has finished a saga, or refused one that `action` lacks.'''
-    run = await coordinator.engine().log.find_saga(name)
+    run = await get_log().find_saga(name)
     if run.ended_ms:
         if name in held:  # it has run the last step
             results.add(name)
@@ -175,7 +179,7 @@ from syncpoint import Coordinator
 async def main():
     async with Coordinator(sys.argv[1], cluster="shop") as coordinator:
         while await asyncio.to_thread(sys.stdin.readline):
-            alive = await coordinator.engine().members.alive()
+            alive = await coordinator._require_engine().members.alive()
             print('{"result": %d}' % sum(beat.clock_ms > 0 for beat in alive.values()), flush=True)
 
 asyncio.run(main())

@@ -39,14 +39,14 @@ def test_running_versions_share_keys_locks_and_sagas(
 
 def check_keys(name: str, owner: Process, other: Process) -> None:
     assert owner.call("pay", f"pay {name}") == other.call("pay", f"pay {name}")
-    with raises("AnotherRequest"):
+    with raises("IdempotencyKeyConflict"):
         other.call("pay", f"pay {name}", 8)
 
 
 def check_locks(depot: Depot, name: str, owner: Process, other: Process) -> None:
     first_token = owner.call("acquire", name, 3600, 0)
     owner.call("write_fenced", name, f"first holder {name}")
-    with raises("LockNotTaken"):
+    with raises("LockTimeout"):
         other.call("acquire", name, 3600, 0)
     owner.call("unlock", name)
 
@@ -61,7 +61,7 @@ def check_locks(depot: Depot, name: str, owner: Process, other: Process) -> None
 def check_saga(name: str, owner: Process, other: Process) -> None:
     owner.call("start", "purchase", name, False)
     waits_for(other, name, "approved")
-    with raises("LockNotTaken"):
+    with raises("LockTimeout"):
         other.call("acquire", f"purchase/{name}", 3600, 0)
     other.call("start", "purchase", name, False)  # the same saga, not a second run
     other.call("send", name, "approved", {"by": "ada"}, "approval")

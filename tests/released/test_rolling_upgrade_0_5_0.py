@@ -21,7 +21,7 @@ from syncpoint import Coordinator
 async def main():
     async with Coordinator(sys.argv[1], cluster="shop") as coordinator:
         while await asyncio.to_thread(sys.stdin.readline):
-            alive = await coordinator.engine().members.alive()
+            alive = await coordinator._require_engine().members.alive()
             print(json.dumps({"result": list(alive)}), flush=True)
 
 asyncio.run(main())
@@ -56,7 +56,7 @@ async def test_members_see_each_other_in_quiet_mode(log_url, v0_9_0, tmp_path):
         return list(await engine.cluster.read_members()) == [engine.member]
 
     async with Coordinator(log_url, cluster="shop") as coordinator:
-        engine = coordinator.engine()
+        engine = coordinator._require_engine()
         with Process(v0_9_0, "-c", MEMBER, log_url, cwd=tmp_path, variables={}) as old:
             await until(see_each_other)
         await until(is_alone)

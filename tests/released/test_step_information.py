@@ -10,8 +10,7 @@ pytestmark = pytest.mark.long
 
 PROGRAM = """
 import asyncio, sys
-from coordinator import Coordinator, Settings
-from saga import Sagas
+from syncpoint import Coordinator, Sagas, Settings
 
 settings = Settings(sweep_interval=0.05, drain_timeout=0.05)
 coordinator = Coordinator("sqlite:///log.db", cluster="shop", settings=settings)

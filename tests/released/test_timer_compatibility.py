@@ -11,8 +11,11 @@ from tests.support.marks import long
 
 PROGRAM = """
 import asyncio, json, sys
-from coordinator import Coordinator, Settings
-from saga import Sagas
+try:
+    from syncpoint import Coordinator, Sagas, Settings
+except ModuleNotFoundError:  # 0.1.0
+    from coordinator import Coordinator, Settings
+    from saga import Sagas
 
 def define(parts):
     settings = Settings(sweep_interval=0.05)

@@ -10,8 +10,7 @@ pytestmark = pytest.mark.long
 
 PROGRAM = """
 import asyncio, sys
-from coordinator import Coordinator
-from saga import Sagas
+from syncpoint import Coordinator, Sagas
 
 url, action = sys.argv[1:]
 coordinator = Coordinator(url, cluster="shop")

@@ -57,7 +57,7 @@ async def offer() -> None:
         await book(0)
 
 async def wait_for(saga, kind):
-    journal = sagas.engine().journal
+    journal = getattr(sagas, "_runtime", sagas).engine().journal  # 0.4.0 has no runtime
     run = (await journal.find_saga(saga)).start.run
     while kind not in repr(await read_entries(journal, run)):
         await asyncio.sleep(0.1)

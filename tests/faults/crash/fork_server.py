@@ -14,7 +14,6 @@ import socket
 import subprocess
 import sys
 import traceback
-from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from types import TracebackType
@@ -213,8 +212,7 @@ def _warm_up() -> None:
     """Trigger the lazy imports, including those of the CLI, whose command fails harmlessly."""
     cli.main(["recover", "--config", str(ROOT / "missing.toml")])
     for name in _LAZY_MODULES:
-        with suppress(ModuleNotFoundError):  # an earlier release may lack it
-            import_module(f"syncpoint.{name}")
+        import_module(f"syncpoint.{name}")
 
 
 if __name__ == "__main__":

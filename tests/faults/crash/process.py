@@ -26,6 +26,7 @@ import msgspec
 
 from syncpoint import AlreadyDecided, Coordinator, OutcomeUnknown, Settings, TransactionAborted
 from syncpoint._operations import cli
+from syncpoint.coordinator.engine import work_report
 from syncpoint.coordinator.errors import HeuristicOutcome
 from syncpoint.coordinator.log import base
 from syncpoint.coordinator.transaction.context import active_transaction
@@ -125,8 +126,6 @@ def run(plan: Plan, wire: ControlChannel) -> None:
     if plan.page:
         vars(base)["PAGE_SIZE"] = plan.page
     if plan.way is Scenario.ONE_PHASE:  # on a slow machine it would be listed, and then prepared
-        from syncpoint.coordinator.engine import work_report  # a recorded release may lack it
-
         work_report.PUBLISH_AFTER_SECONDS = plan.timeout
     if plan.proxied:
         fault_injection.route_brokers_through_proxy(plan.proxied)

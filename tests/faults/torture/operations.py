@@ -262,7 +262,7 @@ class Topic:
 
     def __init__(self, brokers: str, name: str, *, has_outbox: bool, direct: bool = False) -> None:
         mode = {"mode": "outbox", "outbox": DATABASES[0]} if has_outbox else {"mode": "prepared"}
-        if direct:  # recorded releases lack the option
+        if direct:
             mode["direct_rounds"] = True
         self.events = Kafka(EVENTS, brokers, request_timeout=REQUEST_TIMEOUT, **mode)
         self._name = name

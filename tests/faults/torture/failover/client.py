@@ -20,7 +20,6 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
 
 import msgspec
 import pytest
@@ -29,6 +28,7 @@ from syncpoint.coordinator.runtime import failpoint
 from tests.faults.timing import pace, pace_blocking
 from tests.faults.torture.failover.model import CRASH_EXIT_CODE, ClientPlan, Kind
 from tests.faults.torture.failover.workload import Workload
+from tests.support.system_clock import follow_patched_time
 
 WORKERS: tuple[tuple[Kind, ...], ...] = (
     ("transfer",),
@@ -44,10 +44,7 @@ PAUSE_MAX = 0.5
 
 def skew_clock(seconds: float) -> None:
     """Shift the wall clock of this process."""
-    with suppress(ImportError, AttributeError):  # early releases have no `system_ms`
-        from tests.support.system_clock import follow_patched_time
-
-        follow_patched_time(pytest.MonkeyPatch())
+    follow_patched_time(pytest.MonkeyPatch())
     real_time_ns = time.time_ns
     time.time_ns = lambda: real_time_ns() + int(seconds * 1e9)
     time.time = lambda: time.time_ns() / 1e9
