@@ -49,6 +49,7 @@ from ..log_records import log_saga
 from ..registry import SagaRegistry
 from ..replay.context_variables import SagaContext
 from ..serialization.signature import RecordedFunction
+from .census import SagaCensusJob
 from .child_sagas.child_calls import ChildWaits
 from .clock import WorkerClock
 from .concurrency.attempt_threads import has_jobs
@@ -66,7 +67,6 @@ from .event_delivery import HeldDeliveries
 from .locks import release_ended_saga_locks
 from .polling import EVENT_POLL_INTERVAL, next_poll_delay, run_in_batches
 from .row_waits import RowWaits
-from .stats import SagaCensusJob
 from .steps.executor import StepExecutor, logger
 
 START_CONCURRENCY = 256

@@ -48,7 +48,7 @@ from ..definition.saga import SagaDefinition
 from ..journal.retention import get_purged_outcome, read_start_record
 from ..journal.store import catch_up, intervene, read_entries, resolve_saga_id
 from ..serialization.exceptions import format_declared_error
-from . import event_delivery
+from . import event_sending
 from .child_sagas.awaited_children import AwaitedChildren, may_await_parked_child
 from .extension import list_runtimes
 from .steps.step_context import NULL_RESULT, current_step
@@ -242,7 +242,7 @@ class RunHandle:
         return read_timeline(await read_entries(self._engine().journal, self._run))
 
     async def send(self, event: str, value: object = None, *, key: str | None = None) -> None:
-        await event_delivery.send(self._runtime, self._id, event, value, key, exact=True)
+        await event_sending.send(self._runtime, self._id, event, value, key, exact=True)
 
     async def cancel(self, reason: str) -> None:
         if not isinstance(reason, str) or not reason.strip():
@@ -430,7 +430,7 @@ class LookupHandle:
         return await (await self._resolve()).progress()
 
     async def send(self, event: str, value: object = None, *, key: str | None = None) -> None:
-        await event_delivery.send(self._runtime, self._id, event, value, key)
+        await event_sending.send(self._runtime, self._id, event, value, key)
 
     async def cancel(self, reason: str) -> None:
         await (await self._resolve()).cancel(reason)

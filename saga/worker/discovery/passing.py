@@ -19,7 +19,7 @@ from syncpoint.coordinator.log.journal import SagaRun
 from syncpoint.coordinator.runtime.workloads import count_reserve
 
 from ...journal.store import WOKEN_AHEAD, get_ahead_ms, iter_due_pages
-from ..concurrency.priority import MIN_SEARCH_DELAY_FACTOR, SEARCH_DELAY
+from .head_starts import MIN_SEARCH_DELAY_FACTOR, SEARCH_DELAY
 
 if TYPE_CHECKING:
     from ..engine import SagaEngine

@@ -63,8 +63,8 @@ from ...log_records import log_saga
 from ...registry import SagaRegistry
 from ...serialization.values import InputArguments
 from ..concurrency.backlog import MAX_KEY_WAITERS, MAX_UNCOUNTED_WAITERS, LimitBacklogs
-from ..concurrency.priority import HeadStartSearch, choose_search_delay
 from ..steps.executor import logger
+from .head_starts import HeadStartSearch, choose_search_delay
 from .passing import PassingSearch
 from .takeover_rules import refresh_run
 

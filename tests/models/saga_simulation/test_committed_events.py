@@ -15,7 +15,7 @@ from syncpoint import LogUnavailable, TransactionError
 from syncpoint.coordinator.log.memory import MemoryLog, new_log_state
 from syncpoint.coordinator.members.memory import MemoryMembership
 from syncpoint.saga.core import interventions
-from syncpoint.saga.worker import event_delivery
+from syncpoint.saga.worker import event_sending
 from syncpoint.testing import Memory, crash_at
 from tests.models.saga_simulation.planting import Bug, planted
 from tests.support.marks import long
@@ -115,7 +115,7 @@ BUGS = [
     Bug(
         "sent-at-once",
         "an event waits for the commit",
-        ((event_delivery, "active_transaction", lambda: None),),
+        ((event_sending, "active_transaction", lambda: None),),
     ),
 ]
 

@@ -18,10 +18,10 @@ from syncpoint.saga.core.service import ServiceIdentity
 from syncpoint.saga.journal import codec
 from syncpoint.saga.journal.scan import ScanListing
 from syncpoint.saga.journal.store import BACKLOG_DUE_TIMES
+from syncpoint.saga.worker.census import SagaCensusJob
 from syncpoint.saga.worker.discovery import scanner
 from syncpoint.saga.worker.discovery.queue import MAX_REWIND_DELAY
 from syncpoint.saga.worker.discovery.scanner import ORPHAN_WARNING_DELAY
-from syncpoint.saga.worker.stats import SagaCensusJob
 from tests.support.saga import ordering
 from tests.support.saga.ordering import Shop
 from tests.support.virtual_time import virtual_clock
