@@ -157,9 +157,9 @@ class Cluster:
                     await (await database.connection()).execute(INSERT)
 
         def leave_prepared() -> None:
-            log: Any = coordinator.engine().log
+            log: Any = coordinator._require_engine().log
             log.propose = lambda _: asyncio.Future()  # the decision is never recorded
-            coordinator.engine().run_until_closed(transfer())
+            coordinator._require_engine().run_until_closed(transfer())
 
         async def count_transfer() -> None:
             try:
@@ -178,13 +178,13 @@ class Cluster:
                     time.sleep(BLOCKED_SECONDS)  # noqa: ASYNC251
                     await asyncio.sleep(0.01)
                 elif command == Order.WRITE_HOUR:
-                    await write_hour_of_heartbeats(coordinator.engine().members)
+                    await write_hour_of_heartbeats(coordinator._require_engine().members)
                     self.orders[number] = Order.NONE
                 else:
                     seconds = random.uniform(0.2, 0.6)
                     await asyncio.sleep(seconds)
                     self.polls[number] += 1
-                    self.sweeps[number] = bool(coordinator.engine().swept)
+                    self.sweeps[number] = bool(coordinator._require_engine().swept)
                     if random.random() < self.rate.value * seconds:
                         await count_transfer()
 

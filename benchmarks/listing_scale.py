@@ -139,7 +139,7 @@ def server_cpu(parent: int) -> float:
 async def list_page(coordinator: Coordinator, fields: dict[str, str]) -> int:
     if "box" in fields:  # the daemon passes the survey of its latest poll
         return len((await find(coordinator, fields["box"], (), survey=SagaSurvey())).matches)
-    log = coordinator.engine().log
+    log = coordinator._require_engine().log
     selection = select_sagas(**fields, include_ended=True, newest_first=True)
     count = 0
     async with aclosing(iter_selected_sagas(SagaReader(log, {}), selection)) as selected:

@@ -114,7 +114,7 @@ async def work(url: str) -> None:
     coordinator, _, reminder = build_service(url)
     order = sys.stdin.readline().strip()
     async with coordinator:
-        coordinator.engine().stats.sagas.is_exported = True
+        coordinator._require_engine().stats.sagas.is_exported = True
         if order == "start":
             print(time.time() + PROBE_SECONDS, flush=True)
             await reminder.start(PROBE_SECONDS)

@@ -147,7 +147,7 @@ class Orders:
         ).runs
 
     def count_completed(self) -> int:
-        return self.coordinator.engine().stats.sagas.totals.completed.get("order", 0)
+        return self.coordinator._require_engine().stats.sagas.totals.completed.get("order", 0)
 
 
 def build_stock(url: str) -> Coordinator:
@@ -188,7 +188,7 @@ def print_table(orders: int, few: Counters, many: Counters) -> None:
 async def run(log: PostgresLog | EtcdLog, options: argparse.Namespace) -> bool:
     orders = Orders(log.url, by_hand=options.by_hand)
     async with orders.coordinator, AsyncExitStack() as stack:
-        orders.coordinator.engine().stats.sagas.is_exported = options.metrics
+        orders.coordinator._require_engine().stats.sagas.is_exported = options.metrics
         if options.daemon:
             daemon = await stack.enter_async_context(Coordinator(log.url, cluster="shop"))
             polling = asyncio.create_task(ClusterPoller(daemon).run())

@@ -217,7 +217,7 @@ class Shop:
                 await call()
 
         async with self.coordinator:
-            engine: Any = self.coordinator.engine()
+            engine: Any = self.coordinator._require_engine()
             while line := await asyncio.to_thread(sys.stdin.readline):
                 clients = self._build_calls(line)
                 started = time.process_time()

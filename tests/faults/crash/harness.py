@@ -122,7 +122,7 @@ class CrashHarness:
 async def _read_case_state(
     coordinator: Coordinator, snapshots: dict[str, DatabaseSnapshot], account: str, transaction: str
 ) -> CaseState:
-    record = (await coordinator.engine().log.read(TransactionId(transaction))).record
+    record = (await coordinator._require_engine().log.read(TransactionId(transaction))).record
     branches = record.decision.branches if record else ()
     return CaseState(
         balance={name: snapshot.balances[account] for name, snapshot in snapshots.items()},

@@ -257,7 +257,7 @@ async def _serve(plan: Plan, wire: ControlChannel) -> None:
     elif urls.get(participant, "").startswith("mysql://"):
         patch_mysql_statements(trigger, participant)
     elif plan.point:
-        fault_injection.install(trigger, urls, service.coordinator.engine().log)
+        fault_injection.install(trigger, urls, service.coordinator._require_engine().log)
     service.send_line("open")
     wire.wait()  # the deadline must not pass while other processes start
     if plan.holds_clock:
@@ -268,7 +268,7 @@ async def _serve(plan: Plan, wire: ControlChannel) -> None:
     service.send_line("told", *outcome)
     if plan.point.startswith("forget"):
         await until(lambda: trigger.is_over)  # completion records are written in batches
-    drivers = service.coordinator.engine().drivers
+    drivers = service.coordinator._require_engine().drivers
     await service.coordinator.close()
     service.send_line("left", *drivers)
 
@@ -288,7 +288,7 @@ async def _leave_in_doubt(plan: Plan, wire: ControlChannel) -> None:
     count = len(plan.many)
     service = Service(plan, wire, at_once=count)
     await service.coordinator.open(sweep=False)
-    log = service.coordinator.engine().log
+    log = service.coordinator._require_engine().log
     waiting = fault_injection.hold_decisions_and_commits(log, count)
     all_have_worked = asyncio.Barrier(count)
 

@@ -421,7 +421,7 @@ async def place_many(plan: Plan, wire: ControlChannel) -> None:
             wire.send_line("told", name, state)  # last, because the order is then not placed again
 
     async with shop.open_readers(), hotel.follow_repairs(), shop.coordinator:
-        wire.send_line("open", shop.coordinator.engine().member)
+        wire.send_line("open", shop.coordinator._require_engine().member)
         async with asyncio.TaskGroup() as customers:
             for _ in range(plan.occurrence):
                 customers.create_task(customer())

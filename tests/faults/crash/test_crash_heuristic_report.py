@@ -59,7 +59,7 @@ async def _incidents(log: str) -> list[str]:
     coordinator = Coordinator(log, cluster="crash")
     await coordinator.open(sweep=False)
     try:
-        incidents = await coordinator.engine().log.incidents()
+        incidents = await coordinator._require_engine().log.incidents()
         return [f"{incident.participant} {incident.kind}" for incident in incidents]
     finally:
         await coordinator.close()

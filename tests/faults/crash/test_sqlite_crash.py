@@ -368,7 +368,9 @@ async def test_full_disk_rejects_new_work_and_releases_locks(
         with pytest.raises(LogFull, match="can begin: the disk of"):
             await greet()
         disk.write_error = None
-        await until(lambda: not shop.engine().log.full)  # the log probes the disk by itself
+        await until(
+            lambda: not shop._require_engine().log.full
+        )  # the log probes the disk by itself
         await write(3)
         assert await greet() == "hello"
     assert a.committed == {"alice": 3} and b.committed == {"bob": 3}

@@ -59,7 +59,7 @@ class Backlog:
         coordinator = self._coordinator()
         await coordinator.open(sweep=False)
         try:
-            engine = coordinator.engine()
+            engine = coordinator._require_engine()
             ids = [engine.ids.generate() for _ in range(self._transactions)]
             branches = {
                 name: [

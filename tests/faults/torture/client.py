@@ -126,7 +126,7 @@ class Client:
             logging.error("%s: %s", operation.op, fields["error"], exc_info=error)
         ids = self._service.ids
         name = fields.get("transaction") or ids.get(operation.op)
-        victims = self._service.coordinator.engine().stats.deadlocks
+        victims = self._service.coordinator._require_engine().stats.deadlocks
         self._service.history.write(
             OutcomeLine, **fields | {"transaction": name}, victims=victims, is_plain=operation.plain
         )
@@ -318,7 +318,7 @@ class Service:
     def _log_member_id(self) -> None:
         """Log the member id, which the names of its branches contain."""
         if not self.coordinator.is_closed:
-            logging.info("is member %s", self.coordinator.engine().member)
+            logging.info("is member %s", self.coordinator._require_engine().member)
 
     def _raise_unless_transient(self, error: TransactionError) -> None:
         """Tolerate an unavailable server or log, and raise any other error."""

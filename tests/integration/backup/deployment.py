@@ -240,7 +240,7 @@ async def check_copy(copy: Deployment, requests: Requests) -> None:
                 await service.transfer(number)
         await asyncio.gather(*map(service.place_order, requests.orders))
         await coordinator.recover()
-        log = coordinator.engine().log
+        log = coordinator._require_engine().log
         incidents = [*await log.incidents(), *pending_promotions(await log.read_metadata())]
     for url in urls:
         assert read_transfers(url) == sorted(requests.transfers), "the keys do not match the data"

@@ -312,7 +312,7 @@ async def test_restore_keeps_two_databases_of_one_name_apart(postgres_server, de
             async with Coordinator(
                 deployment.log, cluster="crash", participants=participants, service=service
             ) as coordinator:
-                keys.append(coordinator.engine().locator.get_key("accounts"))
+                keys.append(coordinator._require_engine().locator.get_key("accounts"))
         return keys
 
     keys = await open_services(source)

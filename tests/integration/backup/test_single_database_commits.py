@@ -62,7 +62,7 @@ async def test_backup_has_no_order_without_its_customer(
     target = source.directory / "backup"
     async with service.coordinator:
         await service.install()
-        barrier = service.coordinator.engine().cluster.backups
+        barrier = service.coordinator._require_engine().cluster.backups
         backing_up = asyncio.create_task(source.run("backup", "dump", target))
         await until(lambda: held.has_accounts.is_set() or backing_up.done())
         query(source.urls["accounts"], "INSERT INTO transfer VALUES ('customer')")
@@ -83,11 +83,11 @@ async def test_process_follows_a_backup_from_its_opening(deploy, postgres_server
     announcer, service = Service(source), Service(source)
     async with announcer.coordinator:
         await announcer.install()
-        cluster = announcer.coordinator.engine().cluster
+        cluster = announcer.coordinator._require_engine().cluster
         cluster.takes_backup = True
         await cluster.send_heartbeat()
         async with service.coordinator:
-            barrier = service.coordinator.engine().cluster.backups
+            barrier = service.coordinator._require_engine().cluster.backups
             assert barrier.is_active and list(barrier.followed.values()) == [0]
 
             async def fail(name, value):

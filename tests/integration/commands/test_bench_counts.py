@@ -185,7 +185,7 @@ async def test_sweep_purges_prefilled_records_older_than_retention(
     coordinator = Coordinator(f"sqlite:///{path}", cluster="old", settings=settings)
     await coordinator.open(sweep=False)
     # Generate an id as a transaction would: the horizon stays below the newest id.
-    coordinator.engine().ids.generate()
+    coordinator._require_engine().ids.generate()
     await coordinator.recover()
     await coordinator.close()
     assert len(rows(path)) == count - forgotten

@@ -128,7 +128,7 @@ def test_damaged_record_parks_only_its_transaction(
 async def record_abort(config: Path, transaction: TransactionId) -> None:
     coordinator = Coordinator.from_config(config)
     await coordinator.open(sweep=False)
-    await coordinator.engine().log.propose(Proposal(transaction, ABORT))
+    await coordinator._require_engine().log.propose(Proposal(transaction, ABORT))
     await coordinator.close()
 
 

@@ -146,12 +146,12 @@ async def test_list_shows_long_running_transaction_before_prepare(
     assert isinstance(accounts, PostgreSQL)
     async with coordinator, coordinator.transaction(timeout=120) as transaction:
         await accounts.connection()
-        await until(lambda: coordinator.engine().cluster.build_heartbeat().in_flight)
+        await until(lambda: coordinator._require_engine().cluster.build_heartbeat().in_flight)
         (view,) = await until(lambda: list_in_thread(config, capsys))
         assert view["transaction"] == transaction.id
         assert (view["state"], view["phase"]) == ("in-flight", "active")
         assert branch_states(view) == {"accounts": "working"} and view["age_seconds"] >= 1
-        assert view["owner"] == coordinator.engine().member and view["owner_alive"]
+        assert view["owner"] == coordinator._require_engine().member and view["owner_alive"]
         assert 0 < view["seconds_left"] < 120
         assert stage.prepared() == []
 
@@ -161,7 +161,7 @@ async def test_list_shows_just_prepared_transaction_only_with_all(
 ) -> None:
     coordinator = Coordinator.from_config(config)
     await coordinator.open(sweep=False)
-    engine = coordinator.engine()
+    engine = coordinator._require_engine()
     in_an_hour = id_floor(now_ms() + 3_600_000)
     xid = Xid(engine.identity.id, engine.member, in_an_hour, BranchId("0" * 16))
     with psycopg.connect(stage.ledger.url, autocommit=True) as connection:

@@ -40,11 +40,12 @@ async def test_locks_command_lists_holder_and_frees_lock(
                 waiting = asyncio.create_task(_hold(coordinator))
                 await until(
                     lambda: (
-                        "stock/17" in coordinator.engine().cluster.build_heartbeat().awaited_locks
+                        "stock/17"
+                        in coordinator._require_engine().cluster.build_heartbeat().awaited_locks
                     )
                 )
-                await coordinator.engine().members.send_heartbeat(
-                    coordinator.engine().cluster.build_heartbeat()
+                await coordinator._require_engine().members.send_heartbeat(
+                    coordinator._require_engine().cluster.build_heartbeat()
                 )
                 (row,) = json.loads(
                     await run_command(capsys, 0, "locks", "list", "--json", *config_option)
@@ -53,8 +54,8 @@ async def test_locks_command_lists_holder_and_frees_lock(
                 assert len(row["waiting"]) == 1
                 assert "stock/17" in await run_command(capsys, 0, "locks", "list", *config_option)
                 async with coordinator.transaction() as transaction:
-                    await coordinator.engine().members.send_heartbeat(
-                        coordinator.engine().cluster.build_heartbeat()
+                    await coordinator._require_engine().members.send_heartbeat(
+                        coordinator._require_engine().cluster.build_heartbeat()
                     )
                     output = await run_command(capsys, 0, "show", transaction.id, *config_option)
                     assert "under locks   stock/17" in output

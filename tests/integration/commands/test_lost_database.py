@@ -68,8 +68,12 @@ async def test_lost_branch_releases_live_owner_and_other_members(config, outage,
             await transferring
             (xid,) = map(Xid.parse, stage.ledger.prepared())
             id = xid.transaction
-            waits = asyncio.gather(*(x.engine().visibility.wait([id]) for x in (owner, other)))
-            await until(lambda: other.engine().visibility.describe(id).endswith("in ledger"))
+            waits = asyncio.gather(
+                *(x._require_engine().visibility.wait([id]) for x in (owner, other))
+            )
+            await until(
+                lambda: other._require_engine().visibility.describe(id).endswith("in ledger")
+            )
 
             assert await run_in_thread("show", id, "--config", str(outage)) == 0
             page = capsys.readouterr().out
@@ -81,7 +85,7 @@ async def test_lost_branch_releases_live_owner_and_other_members(config, outage,
 
             assert (await run(*declare_lost(xid)))["ending"]["kind"] == "heuristic hazard"
             assert await waits == [set(), set()]
-            assert id in owner.engine().drivers, "the owner still retries"
+            assert id in owner._require_engine().drivers, "the owner still retries"
             detail = await run("show", id)
             assert (detail["state"], detail["successors_wait_for"]) == ("needs-person", [])
             assert REASON[1] in detail["branches"][1]["evidence"]
@@ -90,7 +94,7 @@ async def test_lost_branch_releases_live_owner_and_other_members(config, outage,
             assert "already has an incident" in (await run(*declare_lost(xid)))["said"]
 
             assert (await run("forget", id, *REASON))["exit_code"] == 0
-            assert await owner.engine().visibility.wait([id]) == set()
+            assert await owner._require_engine().visibility.wait([id]) == set()
             assert "except perhaps in ledger" in (await run("show", id))["next"]
             proxy.lead_to(urlsplit(stage.ledger.url).port)
             await until(lambda: not stage.prepared())

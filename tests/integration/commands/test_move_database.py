@@ -107,7 +107,7 @@ def test_drain_waits_for_lra(postgres_server, drain):
     async def start_lra():
         coordinator = Rental(database, database).coordinator
         async with coordinator:
-            engine = coordinator.engine()
+            engine = coordinator._require_engine()
             await engine.log.start_saga(build_start_record(engine.ids.generate(), "client"))
 
     asyncio.run(start_lra())

@@ -32,7 +32,7 @@ def operator_decisions(config: Path) -> list[OperatorDecision]:
         coordinator = Coordinator.from_config(config)
         await coordinator.open(sweep=False, tolerate_unreachable=True)
         try:
-            return list(await coordinator.engine().log.operator_decisions())
+            return list(await coordinator._require_engine().log.operator_decisions())
         finally:
             await coordinator.close()
 
@@ -191,7 +191,7 @@ async def test_resolve_works_while_service_runs(
     accounts = coordinator.participants[0]
     assert isinstance(accounts, PostgreSQL)
     async with coordinator:
-        await until(coordinator.engine().log.incidents)
+        await until(coordinator._require_engine().log.incidents)
         arguments = (xid.transaction, "--branch", xid.branch, "commit", *REASON)
         assert await run_in_thread("resolve", *arguments, "--config", str(config)) == 0
         assert "resolved by commit" in capsys.readouterr().out

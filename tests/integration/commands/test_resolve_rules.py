@@ -61,7 +61,7 @@ class ResolveHarness:
     def with_log(self, work: Callable[[Log], Awaitable[T]]) -> T:
         async def opened() -> T:
             async with self.coordinator:
-                return await work(self.coordinator.engine().log)
+                return await work(self.coordinator._require_engine().log)
 
         return asyncio.run(opened())
 
@@ -172,7 +172,7 @@ def test_concurrent_operator_decision_wins(
     other = OperatorDecision(str(branch.xid), Verdict.ABORT, "other", "bob@host", now_ms())
 
     async def not_yet(*_: Any) -> str:
-        await harness.coordinator.engine().log.record_operator_decision(other)
+        await harness.coordinator._require_engine().log.record_operator_decision(other)
         return ""
 
     monkeypatch.setattr(resolve, "_check_earlier_decisions", not_yet)

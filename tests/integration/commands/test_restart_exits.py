@@ -103,7 +103,7 @@ async def test_liveness_probe_fails_after_a_restore(database):
         assert (await endpoints.alive(None)).status_code == 200
         await open_log(url)[0].mark_restored()
         with pytest.raises(LogUnavailable, match="restart this process"):
-            await coordinator.engine().log.set_metadata("any", "write")
+            await coordinator._require_engine().log.set_metadata("any", "write")
         assert (await endpoints.alive(None)).status_code == 503
 
 

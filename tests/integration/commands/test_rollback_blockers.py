@@ -93,9 +93,9 @@ async def test_schedule_blocks_until_it_is_paused(log):
     async def report() -> None: ...
 
     async with coordinator:
-        await until(lambda: list_schedules(coordinator.engine().log))
+        await until(lambda: list_schedules(coordinator._require_engine().log))
         assert await count(coordinator, "0.3.0") == {"schedule": 1}
-        await pause_schedule(coordinator.engine().log, "report")
+        await pause_schedule(coordinator._require_engine().log, "report")
         assert await count(coordinator, "0.3.0") == {}
 
 

@@ -144,7 +144,7 @@ async def test_freeze_outlasts_the_lock_timeout_of_a_carrying_branch(
 
         async def hold() -> bool:
             try:
-                async with lasting_freeze(coordinator.engine().log) as freeze:
+                async with lasting_freeze(coordinator._require_engine().log) as freeze:
                     frozen.set()
                     await until(lambda: task.done() or query(database, waiting))
                     return await freeze.validate()

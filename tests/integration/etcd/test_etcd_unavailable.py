@@ -19,7 +19,7 @@ from tests.support.waiting import until
 def begin_error(coordinator: Coordinator) -> str:
     """Return why no transaction can begin, or an empty string."""
     try:
-        coordinator.engine().ids.generate()
+        coordinator._require_engine().ids.generate()
     except LogUnavailable as error:
         return str(error)
     return ""

@@ -139,7 +139,9 @@ async def test_full_log_delays_running_transactions_and_rejects_new_ones(
         with pytest.raises(LogUnavailable):
             for number in range(2_000):  # it notices late that it is full
                 await client.perform(KVTransaction(then=(Put(b"others/%d" % number, LARGE),)))
-        await until(lambda: isinstance(coordinator.engine().cluster.heartbeat_error, LogFull))
+        await until(
+            lambda: isinstance(coordinator._require_engine().cluster.heartbeat_error, LogFull)
+        )
         with pytest.raises(LogFull, match="no transaction can begin"):
             await transfer()
         may_commit.set()

@@ -91,7 +91,7 @@ async def test_states_example_describes_outcomes(shop_example) -> None:
         for card, expected in (("valid", "paid 4200"), ("expired", "cancelled: expired")):
             await shop_example["place_order"].with_id(card).start("chair", card)
             assert await shop_example["describe_order"](card) == expected
-        journal = shop_example["sagas"].engine().journal
+        journal = shop_example["sagas"]._runtime.engine().journal
         await journal.forget_sagas(10, ended_before_ms=2**47, keep=build_tombstone)
         assert await shop_example["describe_order"]("valid") == "archived: COMPLETED"
 

@@ -106,7 +106,7 @@ async def test_priority_example_is_first_in_the_queue() -> None:
     async with names["coordinator"]:
         await place_order.with_id("ordinary").enqueue("lamp")
         await names["order_express"]("express", "desk")
-        queue = await names["coordinator"].engine().log.runnable_sagas(2**60, None, 2)
+        queue = await names["coordinator"]._require_engine().log.runnable_sagas(2**60, None, 2)
     assert [run.start.saga for run in queue] == ["express", "ordinary"]
 
 

@@ -117,7 +117,7 @@ async def test_labels_reach_the_log(names: dict[str, Any]) -> None:
     async with names["coordinator"] as coordinator:
         async with coordinator.transaction() as transaction:
             await names["pay"]("42", account="alice", prices=[3, 4])
-        reading = await coordinator.engine().log.read(transaction.id)
+        reading = await coordinator._require_engine().log.read(transaction.id)
     assert decode_description(reading.record.description).labels == {"order": "42", "amount": "7"}
 
 

@@ -124,12 +124,12 @@ class OrderService:
         await self.events.send_offsets({TopicPartition(self.source, 0): offset}, self.source)
 
     async def wait_until_idle(self) -> None:
-        await until(lambda: not self.coordinator.engine().drivers)
+        await until(lambda: not self.coordinator._require_engine().drivers)
         await wait_for_markers(self.servers)
 
     async def recover(self) -> list[str]:
         """Sweep often enough to overtake a live owner, and return the incidents' evidence."""
-        await self.coordinator.engine().completions.flush()
+        await self.coordinator._require_engine().completions.flush()
         sweeps = [await self.recoverer.recover() for _ in range(2)]
         assert not any(sweep.unreachable for sweep in sweeps)
         return [incident.evidence for sweep in sweeps for incident in sweep.incidents]

@@ -100,7 +100,7 @@ async def test_abort_after_adding_partition_leaves_nothing_open(
             with suppress(TransactionError):
                 await store.events.send(store.topic, 42)  # type: ignore[arg-type]
     await wait_for_markers(store.servers)
-    prefix = Xid.prefix(store.coordinator.engine().identity.id)
+    prefix = Xid.prefix(store.coordinator._require_engine().identity.id)
     assert not [
         name for name in await ids_in_states(store.servers, "Ongoing") if name.startswith(prefix)
     ]

@@ -182,7 +182,7 @@ async def test_consumer_that_lost_its_partition_commits_nothing(
         async with running(billing.consumer(topic, client_id="aa"), billing.enter):
             assert await until_entered(billing, lambda found: len(found) >= 3) == notes(0, 3)
             may_continue.set()
-            await until(lambda: not billing.coordinator.engine().drivers)
+            await until(lambda: not billing.coordinator._require_engine().drivers)
             assert not late.done()
     assert await billing.entered() == notes(0, 3)
 

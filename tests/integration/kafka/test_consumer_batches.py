@@ -392,7 +392,7 @@ async def test_metrics_count_a_batch_as_one_transaction(broker, topic, billing):
 
     async with running(billing.consumer(topic, records_per_transaction=3), billing.enter):
         await until_entered(billing, lambda rows: len(rows) >= 6)
-        await until(lambda: not billing.coordinator.engine().drivers)
+        await until(lambda: not billing.coordinator._require_engine().drivers)
     commits = registry.get_sample_value("syncpoint_transactions_total", {"outcome": "committed"})
     assert commits == 3, "the starting position and two batches"
 

@@ -115,7 +115,7 @@ async def test_consumer_outlives_log_restart(broker, topic, bills, caplog):
             await publish(broker.bootstrap_servers, topic, notes(0, 1))
             await expect_rows(billing, task, notes(0, 1))
             await asyncio.to_thread(server.stop)
-            await until(lambda: billing.coordinator.engine().cluster.heartbeat_error)
+            await until(lambda: billing.coordinator._require_engine().cluster.heartbeat_error)
             await publish(broker.bootstrap_servers, topic, notes(1, 3))
             retry = f"is retrying {topic}/0: .*schema=log_.* cannot be reached"
             await until(lambda: task.done() or re.search(retry, caplog.text))

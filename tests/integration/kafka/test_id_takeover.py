@@ -56,13 +56,13 @@ class RequestGate:
 
 def consider_others_dead(service: SendingService) -> None:
     async def living() -> set[str]:
-        return {service.coordinator.engine().member}
+        return {service.coordinator._require_engine().member}
 
     service.events._manager.binding.notes.living = living
 
 
 async def count_ids(service: SendingService) -> int:
-    keys = await service.coordinator.engine().log.read_metadata()
+    keys = await service.coordinator._require_engine().log.read_metadata()
     return sum(key.startswith("events/") for key in keys)
 
 
@@ -75,7 +75,7 @@ async def sell(service: SendingService, note: str) -> None:
 async def test_id_taken_over_after_failed_assignment_is_not_shared(start, monkeypatch, mode):
     owner, other = await start(mode), await start(mode)
     await sell(owner, "first")
-    await owner.coordinator.engine().completions.flush()
+    await owner.coordinator._require_engine().completions.flush()
     await wait_for_markers(owner.servers)
 
     async def fail(*arguments: object) -> str:
@@ -121,14 +121,14 @@ async def test_consumer_continues_after_recovery_aborts_slow_commit(start, broke
         note = f"other {len(expected)}"
         await sell(other, note)
         expected.add(note)
-        assignments = await other.coordinator.engine().log.read_metadata()
+        assignments = await other.coordinator._require_engine().log.read_metadata()
         return not any(transaction in assignment for assignment in assignments.values())
 
     expected = {"order"}
     consumer = Consumer(owner.coordinator, owner.events, orders, orders, timeout=PATIENCE)
     async with running(consumer, handle) as consuming:
         await until(lambda: gates and gates[0].reached.is_set())
-        drivers = owner.coordinator.engine().drivers
+        drivers = owner.coordinator._require_engine().drivers
         (slow,) = drivers
         await until(is_recovered)
         if is_reused:

@@ -38,7 +38,7 @@ async def leave_open_branch(config: Path, servers: str, topic: str, *, delegated
     coordinator = Coordinator.from_config(config)
     await coordinator.open(sweep=False)
     try:
-        engine = coordinator.engine()
+        engine = coordinator._require_engine()
         transaction = engine.ids.generate()
         xid = Xid(engine.identity.id, DEAD, transaction, BranchId("b" * 16))
         producer = AIOKafkaProducer(bootstrap_servers=servers, transactional_id=str(xid))

@@ -320,7 +320,7 @@ async def test_participant_reopens_on_another_loop(broker: Brokers, topic: str) 
 
 async def test_unregistered_participant_is_rejected(store: SendingService) -> None:
     unregistered = Kafka("stranger", store.servers, mode=MODE)
-    await unregistered.open(binding(store.coordinator.engine().identity.id))
+    await unregistered.open(binding(store.coordinator._require_engine().identity.id))
     try:
         async with store.coordinator.transaction(timeout=PATIENCE):
             with pytest.raises(ConfigurationError, match="not a participant of this coordinator"):

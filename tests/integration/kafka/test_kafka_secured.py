@@ -224,7 +224,7 @@ async def test_suggested_acls_are_sufficient(secured: SecuredBroker, tmp_path: P
         Kafka("events", secured.plain, mode="prepared"),
     )
     async with Coordinator(log, cluster="shop", participants=[superuser]) as coordinator:
-        identity = coordinator.engine().identity.id
+        identity = coordinator._require_engine().identity.id
         assert "rights" not in await check(superuser, identity)
         async with coordinator.transaction():  # brokers make their own topics on first use
             await superuser.send_offsets({TopicPartition("orders", 0): 0}, GROUP)

@@ -55,7 +55,7 @@ async def leave_open_branch(
     coordinator = Coordinator.from_config(config)
     await coordinator.open(sweep=False)
     try:
-        engine = coordinator.engine()
+        engine = coordinator._require_engine()
         transaction = engine.ids.generate()
         xid = Xid(engine.identity.id, DEAD, transaction, BranchId(transaction[-12:] + "0000"))
         producer = AIOKafkaProducer(

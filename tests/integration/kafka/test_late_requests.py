@@ -254,7 +254,7 @@ async def test_recovery_discards_late_offsets_of_earlier_release(
     await service.check_data()
     assert evidence and all("late copy of a request" in text for text in evidence)
     if service.mode == "prepared":  # no timeout ends the reopened transaction
-        log = service.coordinator.engine().log
+        log = service.coordinator._require_engine().log
         (incident,) = await log.incidents()
         await log.acknowledge(incident.gid)
         await service.recover()

@@ -87,7 +87,7 @@ async def test_round_that_the_standby_has_in_part_loses_no_record(
     async with shop.coordinator, running_relay(shop.relay()):
         await shop.send(topic, [("key", 3)])
         await until_published(shop.database)
-        incidents = await shop.coordinator.engine().log.incidents()
+        incidents = await shop.coordinator._require_engine().log.incidents()
     before = [1] + [2] * later_rounds
     assert await read_values(shop, topic) in ([*before, 3], [*before, 1, 3])
     if point == "record-answer:before":  # the log knows the round, so no repetition is silent

@@ -52,7 +52,7 @@ class MarkerlessProducer:
                     raise LookupError
         assert self.events._manager is not None
         pool = self.events._manager.id_pool
-        await until(lambda: not pool.held and not self.coordinator.engine().drivers)
+        await until(lambda: not pool.held and not self.coordinator._require_engine().drivers)
         await wait_for_markers(self.servers)
         for pooled in chain(*pool._idle.values()):
             pooled.ended_at -= 1  # past the cooldown
@@ -135,7 +135,7 @@ async def test_lost_marker_gets_outcome_from_kafka(shop: MarkerlessProducer, com
     transaction = await shop.send(shop.topic, b"lost", commit=commit)
     assert "Run `syncpoint recover`" in await shop.evidence(dry_run=True)
     assert await stable_offset_lag(shop.servers, shop.topic)
-    assert not await shop.coordinator.engine().log.incidents()
+    assert not await shop.coordinator._require_engine().log.incidents()
     evidence = await shop.evidence()
     assert transaction in evidence
     assert f"{'committed' if commit else 'aborted'}. Recovery wrote the marker" in evidence
@@ -186,7 +186,7 @@ async def test_lost_marker_of_offsets(
     async with shop.coordinator.transaction(timeout=PATIENCE):
         await (await shop.events.send(shop.other, b"kept"))
         await shop.events.send_offsets({partition: 1}, group)
-    await until(lambda: not shop.coordinator.engine().drivers)
+    await until(lambda: not shop.coordinator._require_engine().drivers)
     await wait_for_markers(shop.servers)
     evidence = await shop.evidence()
     assert "__consumer_offsets" in evidence and "committed. Recovery wrote the marker" in evidence
@@ -212,7 +212,7 @@ async def test_lost_marker_with_uncertain_outcome_is_not_written(
 ) -> None:
     transaction = await shop.send(shop.topic, b"lost", commit=cause == "acknowledged")
     await shop.send(shop.topic if cause == "merged" else shop.other, b"later")
-    log = shop.coordinator.engine().log
+    log = shop.coordinator._require_engine().log
     if cause == "acknowledged":
         record = (await log.read(transaction)).record
         assert record is not None
@@ -256,7 +256,9 @@ async def test_lost_marker_is_repaired_in_background_by_own_log_only(
 ) -> None:
     monkeypatch.setattr(sweeps, "MARKER_CHECK_SECONDS", 0.1)
     await shop.send(shop.topic, b"lost")
-    await shop.coordinator.engine().completions.flush()  # or the first check skips the branch
+    await (
+        shop.coordinator._require_engine().completions.flush()
+    )  # or the first check skips the branch
     (tmp_path / "stranger").mkdir()
     stranger = MarkerlessProducer(shop.servers, shop.topic, shop.other, tmp_path / "stranger")
     async with stranger.coordinator:
@@ -265,7 +267,7 @@ async def test_lost_marker_is_repaired_in_background_by_own_log_only(
     async with MarkerlessProducer(
         shop.servers, shop.topic, shop.other, tmp_path
     ).coordinator as daemon:
-        await until(daemon.engine().log.incidents)
+        await until(daemon._require_engine().log.incidents)
     assert await shop.committed() == {"lost"}
 
 

@@ -76,4 +76,4 @@ async def test_round_of_second_outbox_is_recovered(urls, postgres_server, broker
     async with shop.coordinator, run_consumers(shop.coordinator, relay=True):
         await shop.send(topic, 1)
         await check_published(urls, broker, topic, 2)
-        assert not await shop.coordinator.engine().log.incidents()
+        assert not await shop.coordinator._require_engine().log.incidents()

@@ -97,8 +97,8 @@ async def try_send(shop, topic):
 async def until_woken(sender, publisher):
     """Wait until a wake-up passes between two processes."""
     received = []
-    publisher.coordinator.engine().wakeups.subscribe("test", received.append)
-    await until(lambda: sender.coordinator.engine().wakeups.announce("test") or received)
+    publisher.coordinator._require_engine().wakeups.subscribe("test", received.append)
+    await until(lambda: sender.coordinator._require_engine().wakeups.announce("test") or received)
 
 
 @pytest.mark.usefixtures("without_polls")
@@ -117,7 +117,7 @@ async def test_commit_wakes_the_relay_of_another_process(
         if has_standby:
             relay = sender.relay(progress=published.append)
             relay._standby.note_other_active(asyncio.get_running_loop().time())
-            engine = sender.coordinator.engine()
+            engine = sender.coordinator._require_engine()
             transactions = engine.work_count
             await stack.enter_async_context(running_relay(relay))
             await until(lambda: engine.work_count > transactions and not engine.drivers)
@@ -196,7 +196,7 @@ async def test_rows_arrive_while_the_server_refuses_the_listener(start, log, top
     monkeypatch.setattr(StoreSession, "open", record)
     async with start(f"postgresql://{role}:x@{log.partition('@')[2]}") as (sender, publisher):
         query(log, f"ALTER ROLE {role} NOLOGIN")  # its open connections remain
-        publisher.coordinator.engine().wakeups.subscribe("needs a new connection", print)
+        publisher.coordinator._require_engine().wakeups.subscribe("needs a new connection", print)
         await until(lambda: len(refusals) >= 2)
         assert "not permitted to log in" in refusals[0]
         await until(lambda: try_send(sender, topic))  # it may need a second connection to the log

@@ -54,7 +54,7 @@ async def sell(servers: str, topic: str, log: str, notes: range) -> set[str]:
     async with store.coordinator:
         for note in notes[::2]:
             await asyncio.gather(one(note), one(note + 1))
-        prefix = Xid.prefix(store.coordinator.engine().identity.id)
+        prefix = Xid.prefix(store.coordinator._require_engine().identity.id)
     assert await store.sold() == [{str(number) for number in range(notes.stop) if number % 3}]
     return {name for name in await ids_in_states(servers) if name.startswith(prefix)}
 
@@ -90,10 +90,10 @@ async def test_id_is_reused_after_other_process_completes_branch(
         for note in range(6):
             async with here.coordinator.transaction():
                 await here.sell(str(note))
-            await here.coordinator.engine().completions.flush()
+            await here.coordinator._require_engine().completions.flush()
             for _ in range(2):
                 await here.events.recover()
-        prefix = Xid.prefix(here.coordinator.engine().identity.id)
+        prefix = Xid.prefix(here.coordinator._require_engine().identity.id)
     used = {
         name for name in await ids_in_states(broker.bootstrap_servers) if name.startswith(prefix)
     }
@@ -113,7 +113,7 @@ async def test_open_id_of_other_participant_on_same_brokers_is_not_quarantined(
             (branch,) = await until(audit.recover)
             assert branch.xid.transaction == transaction.id
             await other.recover()
-        assert not await other.engine().log.incidents()
+        assert not await other._require_engine().log.incidents()
     assert await store.sold() == [{"1"}]
 
 
@@ -243,7 +243,7 @@ async def test_relay_lets_rows_collect_longer_while_ids_are_single_use(
             await shop.send(topic, [record])
             published.append(await worker.once())
         assert published == [1, 1, 1, 0, 0, 0, 4, 0]
-        prefix = Xid.prefix(shop.coordinator.engine().identity.id)
+        prefix = Xid.prefix(shop.coordinator._require_engine().identity.id)
         ids = [name for name in await ids_in_states(shop.servers) if name.startswith(prefix)]
         assert len(ids) == 5, "four rounds, and the probe of the brokers' settings"
         await set_transaction_version(downgraded, 2, UPGRADE)
@@ -276,5 +276,5 @@ async def test_ids_are_stored_apart_from_another_resource_of_the_same_name(
     log = f"sqlite:///{tmp_path}/log.db"
     async with Coordinator(log, cluster="shop", participants=[Memory("events")]) as other:
         await sell(broker.bootstrap_servers, topic, log, range(0, 4))
-        keys = await other.engine().log.read_metadata()
+        keys = await other._require_engine().log.read_metadata()
     assert {key.partition("/")[0] for key in keys if "/" in key} == {"events~2"}

@@ -91,7 +91,7 @@ async def test_keyed_round_sends_only_a_confirmed_intent(shop, standby, topic, s
     insert_rows(url, topic, [1])
     async with shop.coordinator:
         await asyncio.to_thread(cut_off, standby, url)
-        write_unconfirmed_intent(url, "batch", shop.coordinator.engine().identity.id)
+        write_unconfirmed_intent(url, "batch", shop.coordinator._require_engine().identity.id)
         if standby_is == "promoted":
             await fail_over_during_round(shop, standby)
             await publish_rest(shop)

@@ -40,7 +40,7 @@ async def server(tmp_path):
     """A daemon whose log has two overdue sagas, one for later, and an abandoned schedule."""
     coordinator = Coordinator.from_config(JournalFile(tmp_path).config)
     await coordinator.open(sweep=False)
-    log = coordinator.engine().log
+    log = coordinator._require_engine().log
     for number, at_ms in enumerate([0, 0, now_ms() + HOUR_MS], 1):
         body = starts.build_input_record("export", {}, "shop", at_ms)
         run = RunId(id_floor(now_ms() - number * HOUR_MS))
@@ -86,7 +86,7 @@ async def test_unreadable_log_has_no_count(server, monkeypatch):
     async def fail(*args, **options):
         raise LogUnavailable("the log is down")
 
-    monkeypatch.setattr(server.coordinator.engine().log, "sagas", fail)
+    monkeypatch.setattr(server.coordinator._require_engine().log, "sagas", fail)
     await until(lambda: server.context.poller.due[0].problem)
     metrics = (await server.client(server.token(Role.READER)).get("/metrics")).text
     assert 'syncpoint_due_work_unknown{kind="queued",name=""} 1.0' in metrics

@@ -79,8 +79,8 @@ async def full_worker(server, journals, monkeypatch):
 
     async def is_settled():
         rows = (await get(server, "/sagas"))["sagas"]
-        members = await server.coordinator.engine().cluster.read_members()
-        is_full = members[coordinator.engine().member].saga_slots_used == 2
+        members = await server.coordinator._require_engine().cluster.read_members()
+        is_full = members[coordinator._require_engine().member].saga_slots_used == 2
         return is_full and all(row["doing"] for row in rows)
 
     async with coordinator:
@@ -135,7 +135,7 @@ async def test_search_finds_saga_while_members_are_unreadable(journals, full_wor
     async with Coordinator.from_config(journals.config) as coordinator:
         with monkeypatch.context() as patch:
             not_a_directory = journals.config
-            patch.setattr(coordinator.engine().members, "directory", not_a_directory)
+            patch.setattr(coordinator._require_engine().members, "directory", not_a_directory)
             [match] = (await find(coordinator, "due-0", [])).matches
     assert (match.id, match.activity) == ("due-0", "")
 
@@ -221,7 +221,7 @@ async def test_activity_follows_a_due_time_that_changes_without_an_entry(server,
         now_ms() - 1_000: "queued",
     }
     for stored_due_ms, activity in marks.items():
-        await server.coordinator.engine().log.set_due_time(run, 3, stored_due_ms)
+        await server.coordinator._require_engine().log.set_due_time(run, 3, stored_due_ms)
         assert (await get(server, "/overview"))["sagas"]["total"]["activities"][activity] == 1
         assert (await get(server, f"/sagas?activity={activity}"))["matching"] == 1
         assert (await get(server, "/sagas/order"))["activity"] == activity

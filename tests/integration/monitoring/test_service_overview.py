@@ -87,7 +87,7 @@ class Shop(MonitoredService):
 async def shop(request, tmp_path):
     shop = Shop(tmp_path, getattr(request, "param", None))
     async with shop.daemon.coordinator, shop.coordinator:
-        shop.daemon.coordinator.engine().reporter.is_daemon = True
+        shop.daemon.coordinator._require_engine().reporter.is_daemon = True
         yield shop
 
 

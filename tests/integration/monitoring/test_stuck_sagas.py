@@ -308,7 +308,7 @@ async def test_polling_reads_only_changed_journals_and_a_scrape_reads_none(shop,
     await shop.order.with_id("b").start("event")
     await shop.until_sample('sagas_unfinished{function="order",state="waiting"}', 2)
     await shop.coordinator.close()
-    log, reads = shop.daemon.coordinator.engine().log, []
+    log, reads = shop.daemon.coordinator._require_engine().log, []
     entries, list_runs = log.entries, log.sagas
 
     async def read(run, *limits):
@@ -358,7 +358,7 @@ async def test_failing_lra_callback_needs_attention_without_client_labels(
         (failing,) = item["failing"]
         assert (item["kind"], failing["operation"]) == ("failing callback", callback)
         assert failing["attempts"] >= 16 and "500" in failing["error"] and not failing["is_exact"]
-        run = await client.coordinator.engine().log.find_saga(item["subject"])
+        run = await client.coordinator._require_engine().log.find_saga(item["subject"])
         assert run.entries < 8 + failing["attempts"].bit_length()
         text = (await operator.get("/metrics")).text
         assert "customer" not in text and "hotel" not in text

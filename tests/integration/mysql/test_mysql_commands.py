@@ -85,7 +85,7 @@ def test_resolve_commits_quarantined_mysql_branch(shop, crash):
     async def raise_horizon():
         coordinator = Coordinator.from_config(shop.path)
         await coordinator.open(sweep=False)
-        await coordinator.engine().log.raise_horizon(id_floor(now_ms() + 1))
+        await coordinator._require_engine().log.raise_horizon(id_floor(now_ms() + 1))
         await coordinator.close()
 
     asyncio.run(raise_horizon())

@@ -15,7 +15,7 @@ async def test_mysql_is_unreachable_until_its_route_returns(mysql_database) -> N
         ledger = MySQL("ledger", proxy.url(mysql_database.url))
         coordinator = Coordinator("memory:", cluster="shop", participants=[ledger])
         async with coordinator:
-            reachability = coordinator.engine().reachability
+            reachability = coordinator._require_engine().reachability
             proxy.black_hole()
             assert await reachability.is_any_unreachable(["ledger"])
             proxy.heal()

@@ -45,7 +45,7 @@ async def test_surplus_waits_in_the_limiter(kind, pool, server):
             await may_finish.wait()
 
     async with Coordinator("memory:", cluster="shop", participants=[stock]) as coordinator:
-        limiter = coordinator.engine().limiter
+        limiter = coordinator._require_engine().limiter
         calls = asyncio.gather(*map(call, range(CALLS)))
         try:
             await until(lambda: len(connected) == POOL_SIZE)

@@ -33,7 +33,7 @@ class Job:
         self.commit()
 
     def end_during_flush(self):
-        log = self.coordinator.engine().log
+        log = self.coordinator._require_engine().log
         finish = log.finish
         is_flushing = threading.Event()
 
@@ -72,5 +72,5 @@ def test_service_without_the_database_does_not_wait_for_ended_child(tmp_path, wo
 
     successor = Coordinator(job.log, cluster="shop")
     with successor.blocking:
-        wait = successor.engine().visibility.wait([job.id_file.read_text()], 0)
+        wait = successor._require_engine().visibility.wait([job.id_file.read_text()], 0)
         assert successor.blocking.run(wait) == set()

@@ -92,7 +92,7 @@ async def test_cycle_across_processes_aborts_the_younger_transaction(
             with pytest.raises(TransactionAborted) as here:
                 await pay(is_older=False)
             assert here.value.retryable and await outcomes[1] == "committed"
-            members = coordinator.engine().members
+            members = coordinator._require_engine().members
 
             async def has_withdrawn() -> bool:
                 return not await members.read_waits()

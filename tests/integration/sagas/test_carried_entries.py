@@ -119,7 +119,9 @@ async def test_three_transactional_steps_take_five_commits_and_eight_round_trips
         shop = ThreeStepService(counter.url(database), sweep_interval=3600)
         async with shop.coordinator:
             await assert_round_trips(counter, shop.order, 8)
-            writes = count_calls(shop.coordinator.engine().log, "start_saga", "append", "propose")
+            writes = count_calls(
+                shop.coordinator._require_engine().log, "start_saga", "append", "propose"
+            )
             await shop.order()
             assert writes == Counter(start_saga=1, append=1)
 
@@ -271,7 +273,7 @@ async def test_concurrent_writes_share_a_commit_and_keep_their_conditions(databa
         return len(query(database, commits))
 
     async with shop.coordinator:
-        engine = shop.coordinator.engine()
+        engine = shop.coordinator._require_engine()
         await until(share_a_commit)
 
 
@@ -279,7 +281,7 @@ async def test_locked_entry_does_not_block_its_batch(database):
     shop = ThreeStepService(database, sweep_interval=3600)
     statements = StoreSQL(shop.schema)
     async with shop.coordinator, await psycopg.AsyncConnection.connect(database) as holder:
-        engine = shop.coordinator.engine()
+        engine = shop.coordinator._require_engine()
         log, runs = engine.log, await start_runs(engine, 6)
         keys = {run: entry_key(pack_id(run), 0, log.layout) for run in runs}
         # Unrelated keys can share a lock, and every write needs that of the log's identity.
@@ -335,7 +337,7 @@ async def test_previous_owner_cannot_commit_after_a_purge(database, second_datab
     ledger = PostgreSQL("ledger", second_database)
     shop = ThreeStepService(database, sweep_interval=3600, others=[ledger])
     async with shop.coordinator:
-        engine = shop.coordinator.engine()
+        engine = shop.coordinator._require_engine()
         (run,) = await start_runs(engine, 1)
         await engine.log.append(run, 0, b"a")
         await engine.log.append(run, 1, b"successor", ended_ms=1)
@@ -382,5 +384,5 @@ async def test_start_does_not_name_a_commit_that_prepares_nothing(database):
             await (await shop.accounts.connection()).execute(NOTE, (0,))
             handle = await shop.order.enqueue()
         await handle.result()
-        start = (await shop.coordinator.engine().log.find_saga(handle.id)).start
+        start = (await shop.coordinator._require_engine().log.find_saga(handle.id)).start
     assert decode_start(start.body, run=start.run).after is None

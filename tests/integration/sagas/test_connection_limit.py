@@ -123,10 +123,10 @@ async def test_connection_limit_makes_only_a_worker_without_a_connection_unfit(a
         if connection == "idle":
             may_end.set()
             await holder
-            await until(lambda: not coordinator.engine().drivers)
+            await until(lambda: not coordinator._require_engine().drivers)
         account.set_limit()
         if connection == "none":
             await account.disconnect(coordinator)
-        is_unfit = await coordinator.engine().reachability.is_any_unreachable(["ledger"])
+        is_unfit = await coordinator._require_engine().reachability.is_any_unreachable(["ledger"])
         may_end.set()
     assert is_unfit == (connection == "none")

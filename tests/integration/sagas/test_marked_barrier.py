@@ -49,7 +49,7 @@ async def test_mark_is_ordered_with_barrier_commit(database, commits_first, resu
         handle = await order.with_id("o").start()
         await until(hangs.is_set)
         request = Intervention("succeed", "ada", "why", result="by hand")
-        await apply_intervention(coordinator.engine().log, "o", request)
+        await apply_intervention(coordinator._require_engine().log, "o", request)
         assert await asyncio.wait_for(handle.result(), PATIENCE) == result
         proceed.set()
         await until(has_ended.is_set)

@@ -33,7 +33,7 @@ async def test_purge_removes_expired_sagas_and_barrier_rows(
         participants=[accounts, other],
         settings=settings,
     ) as coordinator:
-        journal = coordinator.engine().log
+        journal = coordinator._require_engine().log
         await accounts.barriers.create()
         old, long, late = [
             RunId(id_floor(now_ms() - days * DAY_MS)) for days in (5, 4, 3)
@@ -58,7 +58,7 @@ async def test_purge_works_in_batches_and_reports_failing_database(
     accounts = PostgreSQL("accounts", database)
     url = f"sqlite:///{tmp_path}/log.db"
     async with Coordinator(url, cluster="shop", participants=[accounts]) as coordinator:
-        journal = coordinator.engine().log
+        journal = coordinator._require_engine().log
         await accounts.barriers.create()
         runs = [RunId(id_floor(now_ms() - 2 * DAY_MS + n)) for n in range(PURGE_BATCH_SIZE + 5)]
         await start_sagas(journal, accounts, runs)

@@ -48,7 +48,7 @@ async def test_workers_start_occurrences_once_and_late_start_is_rejected(kind, r
         await until(have_no_gap)
         assert len(ran) == len(set(ran.values()))
 
-        engine = first.engine()
+        engine = first._require_engine()
         value = await RegisterSpace(engine.log, schedules.SPACE).read("tick")
         record = await schedules.pause_schedule(engine.log, "tick")
         transaction = engine.ids.generate()

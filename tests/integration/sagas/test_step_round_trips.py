@@ -53,7 +53,9 @@ class StepCostMeter:
                 await order()
             count = await counter.count(order, expected=STEPS * round_trips)
             assert STEPS <= count <= STEPS * round_trips, counter.describe()
-            writes = count_calls(self.coordinator.engine().log, "start_saga", "append", "propose")
+            writes = count_calls(
+                self.coordinator._require_engine().log, "start_saga", "append", "propose"
+            )
             await order()
         assert writes == Counter(start_saga=1, append=STEPS, propose=STEPS * decisions)
 

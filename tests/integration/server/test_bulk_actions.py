@@ -70,7 +70,7 @@ async def server(journals: JournalFile, tmp_path: Path) -> AsyncIterator[ServerH
 
 
 async def append(server: ServerHarness, saga: str, event: JournalEvent) -> None:
-    log = server.coordinator.engine().log
+    log = server.coordinator._require_engine().log
     run = await log.find_saga(saga)
     entry = JournalEntry(WriterToken("b" * 16), now_ms(), (event,))
     data = codec.encode_entry(entry, run=run.start.run, number=run.entries)

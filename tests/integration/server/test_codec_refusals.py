@@ -34,7 +34,7 @@ async def run_command(directory, *arguments):
 
 async def until_announced(clinic):
     async def has_worker():
-        alive = await clinic.coordinator.engine().members.alive()
+        alive = await clinic.coordinator._require_engine().members.alive()
         return any(heartbeat.saga_workers for heartbeat in alive.values())
 
     await clinic.sagas.list()

@@ -87,7 +87,7 @@ def raise_horizon_to_now(config: Path) -> None:
     async def raise_horizon() -> None:
         coordinator = Coordinator.from_config(config)
         await coordinator.open(sweep=False)
-        await coordinator.engine().log.raise_horizon(id_floor(now_ms()))
+        await coordinator._require_engine().log.raise_horizon(id_floor(now_ms()))
         await coordinator.close()
 
     asyncio.run(raise_horizon())

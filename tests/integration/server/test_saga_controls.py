@@ -63,7 +63,7 @@ async def server(journals: JournalFile, tmp_path: Path) -> AsyncIterator[ServerH
 
 async def append(server: ServerHarness, *events) -> None:
     """Append an entry as the saga's worker would."""
-    log = server.coordinator.engine().log
+    log = server.coordinator._require_engine().log
     run = await log.find_saga(SAGA)
     entry = JournalEntry(WriterToken("b" * 16), now_ms(), events)
     data = codec.encode_entry(entry, run=run.start.run, number=run.entries)
@@ -158,7 +158,7 @@ async def test_rejected_result_is_explained_but_stays_out_of_audit_log(
     server: ServerHarness, journals: JournalFile
 ) -> None:
     await append(server, ResultSchemaRecorded("charge", b'{"enum":["paid"]}'))
-    version = str((await server.coordinator.engine().log.find_saga(SAGA)).entries)
+    version = str((await server.coordinator._require_engine().log.find_saga(SAGA)).entries)
     request = {"reason": "why", "result": "canary", "version": version, "dry_run": False}
     client = server.client(server.token(Role.RESOLVER))
     response = await client.post(f"/api/v1{URL}/succeed", json=request)

@@ -497,7 +497,7 @@ async def test_sessions_of_one_user_end_on_another_replica(
     async def revoke(name: str) -> None:
         async with Coordinator.from_config(config) as coordinator:
             assert await run_in_thread("token", "revoke", name, "--config", str(config)) == 0
-            await synchronize(site.server.folder, coordinator.engine().log, SECRET)
+            await synchronize(site.server.folder, coordinator._require_engine().log, SECRET)
 
     await site.log_in()
     await revoke("oidc:U-1")

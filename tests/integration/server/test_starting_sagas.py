@@ -68,7 +68,7 @@ def run(server: ServerHarness, tmp_path: Path, capsys: pytest.CaptureFixture[str
 
 async def declare(server: ServerHarness, name: str, since_ms: int) -> None:
     record = ScheduleRecord(name, ServiceIdentity("shop"), Schedule("0 * * * *"), "", 0, since_ms)
-    assert await write_record(server.coordinator.engine().log, name, record, None)
+    assert await write_record(server.coordinator._require_engine().log, name, record, None)
 
 
 def test_start_time_is_a_delay_or_a_date() -> None:
@@ -111,7 +111,7 @@ async def test_api_and_command_give_a_head_start(server: ServerHarness, run: Any
     await run("sagas", "start", "ship", "--id", "ordinary")
     await run("sagas", "start", "ship", "--id", "command", "--ahead", " 1H 30m")
     await app.post("/api/v1/sagas", json=ORDER | {"id": "api", "ahead": "2 hours"})
-    queue = await server.coordinator.engine().log.runnable_sagas(now_ms(), None, 3)
+    queue = await server.coordinator._require_engine().log.runnable_sagas(now_ms(), None, 3)
     assert [queued.start.saga for queued in queue] == ["api", "command", "ordinary"]
 
 
@@ -139,7 +139,7 @@ async def test_enqueued_sagas_wait_and_are_not_stuck(server: ServerHarness, run:
 async def test_saga_that_no_worker_picks_up_is_diagnosed(server: ServerHarness) -> None:
     body = starts.build_input_record("plaec_order", {}, "shop", 0)
     start = starts.build_start("plaec_order", "typo", RunId(id_floor(now_ms() - HOUR_MS)), body)
-    await server.coordinator.engine().log.start_saga(start)
+    await server.coordinator._require_engine().log.start_saga(start)
     reader = server.client(server.token(Role.READER))
     await server.poll()
     (need,) = (await reader.get("/api/v1/needs")).json()["needs"]

@@ -197,7 +197,7 @@ async def test_check_identifies_dropped_header(shop: Shop, monkeypatch: pytest.M
         await send({"type": "http.response.start", "status": 200, "headers": []})
         await send({"type": "http.response.body", "body": text.encode()})
 
-    log = shop.coordinator.engine().identity.id
+    log = shop.coordinator._require_engine().identity.id
     async with (
         lossy_proxy(shop.url, CALL_HEADER) as (_, no_calls),
         lossy_proxy(shop.url, VOTES_HEADER) as (_, no_votes),

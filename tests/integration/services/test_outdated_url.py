@@ -62,7 +62,7 @@ class Move:
 
     async def crash_after_decision(self, process):
         database, audit = process.participants
-        log = process.engine().log
+        log = process._require_engine().log
 
         async def has_stored_name():
             return any(key.startswith(CATALOG_PREFIX) for key in await log.read_metadata())
@@ -83,7 +83,7 @@ class Move:
 
 async def unlist(process):
     """Remove a member from the directory, which earlier releases do not write."""
-    engine = process.engine()
+    engine = process._require_engine()
     entry = await read_entry(engine.log, "db")
     entry.find(engine.member).members.remove(engine.member)
     assert await entry.store(engine.log)
@@ -109,7 +109,7 @@ async def test_outdated_url_warns_and_leaves_the_commit_alone(move, is_listed, c
 async def test_outdated_url_of_a_named_service_is_rejected(move, owner):
     is_move_unlisted = owner == "moved by an earlier release"
     async with move.start(move.old, "stock" if is_move_unlisted else None) as old:
-        log = old.engine().log
+        log = old._require_engine().log
         before = await read_entry(log, "db")
         async with move.start(move.new, "stock") as moved:
             if is_move_unlisted:

@@ -42,7 +42,9 @@ async def test_asgi_service_one_step_apart_commits(caller, callee, log, database
                 await shop.take()
                 await shop.call()
             assert shop.balances() == (70, 130)
-            [finding] = await shop.services.check(shop.coordinator.engine().identity.id, SETTINGS)
+            [finding] = await shop.services.check(
+                shop.coordinator._require_engine().identity.id, SETTINGS
+            )
             assert finding.level is Level.OK
 
 

@@ -309,7 +309,7 @@ async def test_service_rejects_caller_that_lost_its_lock(shop: Shop) -> None:
     with pytest.raises(LockLost):
         async with shop.coordinator.lock("stock 17, é") as lock:
             held = lock._held["stock 17, é"]
-            await acquire.try_release(shop.coordinator.engine().log, "stock 17, é", held)
+            await acquire.try_release(shop.coordinator._require_engine().log, "stock 17, é", held)
             assert (await shop.call()).status_code == 409, "also outside of a transaction"
             with pytest.raises(TransactionAborted, match="another holder"):
                 async with shop.coordinator.transaction():

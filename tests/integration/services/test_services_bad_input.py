@@ -37,7 +37,7 @@ from tests.support.participants.http.services import (
 
 def call(shop: Shop, **changed: object) -> CallMessage:
     """Return a valid call message with the given fields changed."""
-    log = shop.coordinator.engine().identity.id
+    log = shop.coordinator._require_engine().identity.id
     fields = {"log": log, "transaction": str(uuid7()), "call": "c", "seconds": 5.0, **changed}
     return CallMessage(**fields)  # type: ignore[arg-type]
 
@@ -148,7 +148,7 @@ async def test_check_reports_state_of_each_service(shop: Shop) -> None:
         await send({"type": "http.response.start", "status": 404, "headers": []})
         await send({"type": "http.response.body", "body": b"not found"})
 
-    log = shop.coordinator.engine().identity.id
+    log = shop.coordinator._require_engine().identity.id
     async with serving(other) as url:
         urls = [shop.url, url, f"http://{CLOSED_ADDRESS}"]
         good, other_kind, unreachable = await Services("s", urls, secret=SECRET).check(

@@ -235,7 +235,7 @@ class Leftovers:
     async def leave(self) -> None:
         coordinator = self.coordinator()
         await coordinator.open(sweep=False)
-        engine = coordinator.engine()
+        engine = coordinator._require_engine()
         for number in range(4):
             transaction = engine.ids.generate()
             xid = Xid(engine.identity.id, MEMBER, transaction, BranchId(f"{number:016x}"))
@@ -279,7 +279,7 @@ async def test_recovery_and_list_continue_past_unreadable_records(tmp_path: Path
     coordinator = leftovers.coordinator()
     async with coordinator:
         snapshot = await take_snapshot(coordinator, include_finished=True)
-        views = iter_all_views(coordinator.engine().log, snapshot, backwards=False)
+        views = iter_all_views(coordinator._require_engine().log, snapshot, backwards=False)
         states = {view.transaction: (view.state, view.phase) async for view in views}
     assert {states[transaction] for transaction in bad} == {
         (TransactionViewState.NEEDS_PERSON, "unreadable")
@@ -347,11 +347,11 @@ async def test_horizon_advances_past_unreadable_record(
     coordinator = leftovers.coordinator()
     await coordinator.open(sweep=False)
     try:
-        log = coordinator.engine().log
+        log = coordinator._require_engine().log
         remaining = set(leftovers.ids)
         async with asyncio.timeout(PATIENCE):
             while remaining != bad:
-                coordinator.engine().ids.generate()
+                coordinator._require_engine().ids.generate()
                 await coordinator.recover()
                 page = await log.scan(None, 10, unfinished_only=False)
                 remaining = {record.transaction for record in page.records}

@@ -24,7 +24,7 @@ async def test_repeated_key_does_not_fail_its_batch(kind, request):
     coordinator = Coordinator(shared_log(kind, request), cluster="shop")
     await coordinator.open(sweep=False)
     try:
-        engine = coordinator.engine()
+        engine = coordinator._require_engine()
         log = engine.log
         keys = ["earlier", "earlier", "twice", "twice", "a", "b", "c", "d"]
         attempts = [KeyAttempt(engine.ids.generate(), 1000, engine.member) for _ in keys]
@@ -62,7 +62,7 @@ async def test_locked_key_does_not_fail_its_batch_or_stay_held(postgres_server, 
             ran.append(key)
 
     async with coordinator, asyncio.timeout(PATIENCE):
-        log = coordinator.engine().log
+        log = coordinator._require_engine().log
 
         async def read_attempt():
             return (await log.read_key(Claim(KEY_SPACE, "locked"))).attempt

@@ -46,7 +46,7 @@ async def sweep_with_clock_ahead(url, participants, monkeypatch):
     with monkeypatch.context() as patch:
         set_clock_ahead(patch)
         async with Coordinator(url, cluster="shop", participants=participants) as coordinator:
-            engine = coordinator.engine()
+            engine = coordinator._require_engine()
             engine.ids.newest = id_floor(now_ms())  # As after a transaction with that clock.
             await RecoveryLoop(engine, {}).sweep()
             return engine.ids.clock.now_ms()
@@ -59,7 +59,7 @@ async def test_log_created_with_clock_ahead_is_usable(kind, request, monkeypatch
     timer_ms = await sweep_with_clock_ahead(url, [], monkeypatch)
     assert timer_ms < now_ms() + 60_000
     async with Coordinator(url, cluster="shop") as coordinator, coordinator.lock("x"):
-        assert id_time_ms(coordinator.engine().ids.horizon) <= now_ms()
+        assert id_time_ms(coordinator._require_engine().ids.horizon) <= now_ms()
 
 
 @pytest.mark.parametrize("kind", long_except(LOGS, "sqlite", "postgresql", "etcd", "consul"))
@@ -91,7 +91,7 @@ async def test_repair_lowers_horizon_and_reopens_no_deleted_decision(kind, reque
     await log.close()
     async with Coordinator(url, cluster="shop") as coordinator:
         with pytest.raises(LogUnavailable, match="--clock-was-ahead"):
-            coordinator.engine().ids.generate()
+            coordinator._require_engine().ids.generate()
 
     config = tmp_path / "syncpoint.toml"
     config.write_text(f'cluster = "shop"\nlog = "{url}"\n')
@@ -99,7 +99,7 @@ async def test_repair_lowers_horizon_and_reopens_no_deleted_decision(kind, reque
     assert await asyncio.to_thread(restored, ConfigOptions(config), needs_flag) == 0
 
     async with Coordinator(url, cluster="shop") as coordinator:
-        engine = coordinator.engine()
+        engine = coordinator._require_engine()
         assert isinstance(await engine.log.propose(Proposal(deleted, ABORT)), BelowHorizon)
         assert (await engine.log.read(deleted)).horizon > deleted
         assert isinstance(await engine.log.propose(Proposal(kept, ABORT)), Recorded)

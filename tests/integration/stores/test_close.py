@@ -41,7 +41,7 @@ async def test_close_stops_tasks_whose_request_loses_the_cancellation(kind, requ
     sockets, running = open_sockets(), asyncio.all_tasks()
     coordinator = Coordinator(url, cluster="shop", settings=QUICK)
     await coordinator.open()
-    engine, waiting = coordinator.engine(), []
+    engine, waiting = coordinator._require_engine(), []
 
     async def lose_cancellation(*_, **__):
         if asyncio.current_task() not in waiting:
@@ -116,7 +116,7 @@ def test_blocking_close_abandons_requests_to_frozen_log(kind, request, monkeypat
     coordinator.blocking.open()
 
     async def start_requests():
-        engine = coordinator.engine()
+        engine = coordinator._require_engine()
         engine.completions.record(CompletionRecord(engine.ids.generate(), BranchId("1" * 16)))
         requests = [engine.log.propose(Proposal(engine.ids.generate(), ABORT)) for _ in range(200)]
         requests.append(engine.log.set_metadata("name", "value"))

@@ -44,7 +44,7 @@ def move_time(case, **freezegun_options):
 
 def expect_heartbeat(coordinator):
     """Return a condition that holds after the next heartbeat."""
-    cluster = coordinator.engine().cluster
+    cluster = coordinator._require_engine().cluster
     count = cluster._heartbeat_count
     return lambda: cluster._heartbeat_count > count
 
@@ -73,7 +73,7 @@ def test_blocking_transactions_commit_during_and_after_moved_time(kind, case, da
                 coordinator.blocking.open()
             id_ms = store("during")
         store("later")
-        assert max(started_ms, id_time_ms(coordinator.engine().ids.horizon)) <= id_ms
+        assert max(started_ms, id_time_ms(coordinator._require_engine().ids.horizon)) <= id_ms
         assert id_ms <= time.time() * 1000
     assert query(database, "TABLE offer") == [("during",), ("later",)]
 

@@ -85,7 +85,7 @@ async def test_fencing_token_prevents_lost_update(
         holder.proceed()
         assert await holder.read_line() == "held"
         await holder.stop()
-        engine = coordinator.engine()
+        engine = coordinator._require_engine()
 
         async def is_alone() -> bool:
             return len(await engine.cluster.read_members()) <= 1
@@ -128,7 +128,7 @@ async def test_next_holder_waits_for_commit_decided_just_before_takeover(
     ):
         withdrawal = asyncio.create_task(withdraw())
         await has_written.wait()
-        log = coordinator.engine().log
+        log = coordinator._require_engine().log
         name_attempt = log.name_attempt
         monkeypatch.setattr(log, "name_attempt", write_after_decision)
 

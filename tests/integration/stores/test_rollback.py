@@ -145,7 +145,7 @@ async def test_consul_snapshot_is_recorded_by_an_idle_process(consul, caplog):
     lost = await decide(harness, await harness.open())
     await harness.close()
     for _ in range(2):  # the second heartbeat reads the revision of the first
-        await coordinator.engine().members.send_heartbeat(Heartbeat(clock_ms=0, count=0))
+        await coordinator._require_engine().members.send_heartbeat(Heartbeat(clock_ms=0, count=0))
     await asyncio.to_thread(consul_snapshot, consul, snapshot)
     await until_logged(caplog)
     await coordinator.close()

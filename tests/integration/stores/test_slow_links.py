@@ -242,7 +242,7 @@ async def test_command_reaches_log(network, request):
             try_with_log, url, lambda log: log.set_metadata("name", "value"), SHORT_TIMEOUT
         )
         assert not problem
-        assert (await coordinator.engine().log.read_metadata())["name"] == "value"
+        assert (await coordinator._require_engine().log.read_metadata())["name"] == "value"
 
 
 @pytest.mark.long
@@ -251,7 +251,7 @@ async def test_command_reaches_log(network, request):
 async def test_clock_of_log_is_read(server, network, request):
     log = await network.route(shared_log(server, request))
     async with Coordinator(log, cluster="shop") as coordinator:
-        assert await read_server_clocks(coordinator.engine().log.location)
+        assert await read_server_clocks(coordinator._require_engine().log.location)
 
 
 @pytest.mark.long

@@ -90,7 +90,7 @@ class World:
                     if fault == "abort":
                         raise LookupError
                     if fault == "delivery":
-                        log = web.coordinator.engine().log
+                        log = web.coordinator._require_engine().log
                         log.appends_left = self.draw.randrange(len(SAGAS) + 1)
             if fault == "delivery":
                 web.sagas._runtime.abort(TransactionError("the process was killed"))

@@ -124,7 +124,7 @@ class World:
         for _ in range(2):
             await asyncio.sleep(3 * self.draw.random())
             coordinator, sagas, _ = processes.pop(self.draw.randrange(3))
-            coordinator.engine().log.is_killed = True
+            coordinator._require_engine().log.is_killed = True
             sagas._runtime.abort(TransactionError("the process was killed"))
             await coordinator.close()
             processes.append(await self._start_process())

@@ -114,7 +114,7 @@ class World:
             await self.kill_owner()
             await asyncio.sleep(DELAY + self.draw.uniform(5, 2 * WORK))
             await self.kill_owner()
-            journal = self.processes[-1][1].engine().journal
+            journal = self.processes[-1][1]._runtime.engine().journal
             while not (saga := await journal.find_saga("report")).ended_ms:
                 assert self.now() - started < 20 * WORK, "the saga has stalled"
                 await asyncio.sleep(5)

@@ -65,7 +65,7 @@ async def main(url: str, resource: FencedCounter) -> None:
                 report_and_wait("read")  # stalls until another process has taken the lock
                 report_and_wait("written" if resource.add_one(lock, seen) else "refused")
                 # The stall may have made a heartbeat time out, which rejects new transactions.
-                await until(lambda: not coordinator.engine().is_heartbeat_failing)
+                await until(lambda: not coordinator._require_engine().is_heartbeat_failing)
                 try:
                     async with coordinator.transaction():
                         pass

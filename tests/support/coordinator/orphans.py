@@ -58,7 +58,7 @@ async def _leave_prepared(
     coordinator = Coordinator.from_config(config)
     await coordinator.open(sweep=False, tolerate_unreachable=True)
     try:
-        engine = coordinator.engine()
+        engine = coordinator._require_engine()
         fresh_id = engine.ids.generate()
         ago_ms = OLD_MS if forgotten else 0
         transaction = TransactionId(id_floor(now_ms() - ago_ms)[:13] + fresh_id[13:])

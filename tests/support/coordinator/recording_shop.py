@@ -73,7 +73,7 @@ class RecordingShop:
 
     async def verdict(self) -> str | None:
         """Return the verdict stored in the log."""
-        record = (await self.coordinator.engine().log.read(TransactionId(self.id))).record
+        record = (await self.coordinator._require_engine().log.read(TransactionId(self.id))).record
         return None if record is None else str(record.decision.verdict)
 
     def truth(

@@ -61,7 +61,7 @@ async def serve(log: str) -> None:
             await sell()
 
     async with coordinator:
-        print(coordinator.engine().member, flush=True)
+        print(coordinator._require_engine().member, flush=True)
         holding = None
         while command := (await asyncio.to_thread(sys.stdin.readline)).strip():
             try:

@@ -40,7 +40,7 @@ class DashboardHarness:
         """Leave prepared branches of one transaction, by default from a dead member."""
         number = next(self._ids)
         transaction = TransactionId(f"{id_floor(now_ms() - ago_ms)[:-12]}{number:012x}")
-        log = self.coordinator.engine().identity.id
+        log = self.coordinator._require_engine().identity.id
         for index, participant in enumerate(participants):
             xid = Xid(log, member, transaction, BranchId(f"{number:012x}{index:04x}"))
             participant.prepared[str(xid)] = Branch(xid, participant.name)

@@ -27,7 +27,7 @@ class Tally:
 
     @property
     def counts(self) -> dict[str, int]:
-        return self.coordinator.engine().stats.sagas.committed_events
+        return self.coordinator._require_engine().stats.sagas.committed_events
 
     async def read_sent(self, saga: str) -> list[Any]:
         """Return the values of the events in a saga's journal."""

@@ -18,7 +18,7 @@ pytestmark = virtual_clock
 async def test_close_waits_for_the_log_within_its_limit(latency, expected, monkeypatch):
     coordinator = Coordinator("memory:", cluster="shop")
     await coordinator.open()
-    engine, completed = coordinator.engine(), []
+    engine, completed = coordinator._require_engine(), []
     for name in ("finish", "close"):
 
         async def respond(*_, name=name):

@@ -123,10 +123,10 @@ async def test_left_out_participant_is_reported_until_it_rejoins() -> None:
     with pytest.raises(TransactionAborted, match="wrong password"):
         async with coordinator.transaction() as transaction:
             await transaction.enlist(ledger)  # as a third party's adapter does
-    assert coordinator.engine().cluster.build_heartbeat().unreachable == ("ledger",)
+    assert coordinator._require_engine().cluster.build_heartbeat().unreachable == ("ledger",)
     ledger.fault = None
     await until(lambda: not coordinator.unreachable)
-    assert coordinator.engine().cluster.build_heartbeat().unreachable == ()
+    assert coordinator._require_engine().cluster.build_heartbeat().unreachable == ()
     await coordinator.close()
 
 
@@ -136,7 +136,7 @@ async def test_called_service_prepares_a_participant_that_rejoined_during_the_ca
     coordinator = create_coordinator(ledger)
     await coordinator.open(tolerate_unreachable=True)
     async with coordinator.transaction() as caller:
-        callee = CalleeTransaction(coordinator.engine(), caller.id, 30)
+        callee = CalleeTransaction(coordinator._require_engine(), caller.id, 30)
         ledger.fault = None
         await until(lambda: not coordinator.unreachable)
         token = set_current(callee)
@@ -174,10 +174,12 @@ async def test_member_reports_a_problem_until_the_participant_rejoins() -> None:
     coordinator = create_coordinator(ledger)
     await coordinator.open(tolerate_unreachable=True)
     await asyncio.sleep(30)
-    assert coordinator.engine().cluster.build_heartbeat().problems == ("ledger cannot be reached",)
+    assert coordinator._require_engine().cluster.build_heartbeat().problems == (
+        "ledger cannot be reached",
+    )
     ledger.fault = None
     await asyncio.sleep(30)
-    assert coordinator.engine().cluster.build_heartbeat().problems == ()
+    assert coordinator._require_engine().cluster.build_heartbeat().problems == ()
     await coordinator.close()
 
 

@@ -85,7 +85,7 @@ async def test_close_waits_for_participants_that_were_being_registered(
         registering.append(name)
         await asyncio.Event().wait()
 
-    monkeypatch.setattr(coordinator.engine().log, "register", hang)
+    monkeypatch.setattr(coordinator._require_engine().log, "register", hang)
     for participant, seconds in ((stock, 0.1), (ledger, 0.5)):
         participant.is_reachable, participant.is_closed = True, False
         participant.closing_seconds = seconds

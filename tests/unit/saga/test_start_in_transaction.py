@@ -26,7 +26,7 @@ def make_start(saga: str = "order-42") -> SagaStart:
 
 
 def get_journal(shop: Coordinator) -> Journal:
-    return shop.engine().log
+    return shop._require_engine().log
 
 
 @pytest.fixture

@@ -91,7 +91,7 @@ class Service(ConsumingService):
 
     async def check(self, level: Level) -> list[Finding]:
         findings = await self._copy().events.check(
-            self.coordinator.engine().identity.id, Settings()
+            self.coordinator._require_engine().identity.id, Settings()
         )
         # Other tests leave lost markers in the shared broker.
         return [each for each in findings if each.level is level and each.subject != "lost markers"]

@@ -71,7 +71,7 @@ async def test_restored_branch_below_horizon_is_quarantined(
     restored: Restored,
 ) -> None:
     async with restored.before.coordinator as coordinator:
-        log = coordinator.engine().log
+        log = coordinator._require_engine().log
         await log.raise_horizon(id_floor(now_ms()))
         while await log.forget(1000):
             pass

@@ -221,7 +221,7 @@ async def test_seal_used_twice_cannot_reverse_a_decision(operator, server, backu
     restore(server, backup)
     await operator.unseal(seal)
     async with operator.create_bank().coordinator as coordinator:
-        result = await coordinator.engine().log.propose(Proposal(lost, ABORT))
+        result = await coordinator._require_engine().log.propose(Proposal(lost, ABORT))
     assert isinstance(result, BelowHorizon)
 
 

@@ -81,7 +81,7 @@ async def test_commit_missing_from_restored_server_is_hazard(
             assert transactions == {finished, branch.xid.transaction}
             assert {item.participant for item in incidents} == {"accounts"}
             for incident in incidents:
-                await bank.coordinator.engine().log.acknowledge(incident.gid)
+                await bank.coordinator._require_engine().log.acknowledge(incident.gid)
         assert bank.balances() == (940, 220) and gids(copy.url(DATABASE)) == []
         async with bank.coordinator as coordinator:  # it is reported only once
             assert (await coordinator.recover()).incidents == []
@@ -140,7 +140,7 @@ async def test_lost_commit_is_reported_while_its_completion_is_being_written(
         copy.take()
         async with without_periodic_sweeps(bank) as coordinator:
             await coordinator.recover()
-            engine = coordinator.engine()
+            engine = coordinator._require_engine()
             finish, report = engine.log.finish, restore_detection._report_lost_commits
             is_writing, is_reporting = asyncio.Event(), asyncio.Event()
 

@@ -59,7 +59,7 @@ async def test_threads_and_loop_share_one_connection(database: str, second_datab
                     *(_transfer(bank) for _ in range(4)),
                 )
         assert fast_paths == [True] * 18 and bank.balances() == (82, 118)
-        await until(lambda: not bank.coordinator.engine().drivers)
+        await until(lambda: not bank.coordinator._require_engine().drivers)
         assert_participant_idle(bank.accounts)
 
 
@@ -102,7 +102,7 @@ async def test_random_cancellation_leaks_nothing(database: str, second_database:
             for caller in callers:
                 with suppress(asyncio.CancelledError, TransactionError):
                     await caller
-        await until(lambda: not bank.coordinator.engine().drivers)
+        await until(lambda: not bank.coordinator._require_engine().drivers)
         for participant in (bank.accounts, bank.ledger):
             pool = participant._manager.pool  # a cancelled connection returns in the background
             await until(lambda pool=pool: pool._free_slots == pool.size)
@@ -119,7 +119,7 @@ def test_many_threads_leak_nothing(database: str, second_database: str) -> None:
     with blocking_bank((database, second_database), pool_size=2) as bank:
         with ThreadPoolExecutor(4) as threads:
             list(threads.map(lambda _: _transfer_blocking(bank), range(20)))
-        engine = bank.coordinator.engine()
+        engine = bank.coordinator._require_engine()
         until_blocking(lambda: not engine.drivers)
         for participant in (bank.accounts, bank.ledger):
             assert_participant_idle(participant)

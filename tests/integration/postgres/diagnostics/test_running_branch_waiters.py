@@ -147,7 +147,9 @@ async def test_database_enlisted_after_listing_is_checked_or_unknown(
             listed_ms = snapshot.members[view.owner].clock_ms
             monkeypatch.setattr("syncpoint._operations.admin.detail.now_ms", lambda: listed_ms)
             async with asyncio.timeout(30):  # the next heartbeat may be late
-                while not (report := await find_waiters(observer.engine(), view, snapshot)).waiters:
+                while not (
+                    report := await find_waiters(observer._require_engine(), view, snapshot)
+                ).waiters:
                     assert "ledger" in report.unknown
             assert [(w.participant, w.session) for w in report.waiters] == [("ledger", waiter)]
 
@@ -156,7 +158,7 @@ async def test_database_enlisted_after_listing_is_checked_or_unknown(
             flight = msgspec.structs.replace(heartbeat.in_flight[0], sessions=())
             old = msgspec.structs.replace(heartbeat, clock_ms=0, in_flight=[flight])
             snapshot.members = {view.owner: old}
-            report = await find_waiters(observer.engine(), view, snapshot)
+            report = await find_waiters(observer._require_engine(), view, snapshot)
             assert "has not published its session" in report.unknown["accounts"]
             assert "has not reported recently" in report.unknown["ledger"]
 

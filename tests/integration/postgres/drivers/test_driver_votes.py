@@ -96,7 +96,7 @@ async def test_branch_that_cannot_record_the_decision_is_asked_once(logging_bank
 
 
 async def test_branch_prepares_if_the_log_lacks_its_function(logging_bank, client, sent):
-    schema = logging_bank.coordinator.engine().log.location.schema
+    schema = logging_bank.coordinator._require_engine().log.location.schema
     query(logging_bank.direct[0], f"DROP FUNCTION {schema}.record")
     await client.transfer(logging_bank, TAKE)
     assert count(sent, "PREPARE TRANSACTION") == 1 and logging_bank.balances() == (99, 101)

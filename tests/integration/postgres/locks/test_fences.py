@@ -113,7 +113,7 @@ async def test_new_holder_sees_previous_holders_changes(
                 except TransactionAborted:
                     assert level is not IsolationLevel.READ_COMMITTED
 
-    log, acting = old.engine().log, []
+    log, acting = old._require_engine().log, []
     read_key = log.read_key
 
     async def read_key_and_stall(claim: Claim) -> KeyState:
@@ -141,7 +141,7 @@ async def test_one_phase_commit_cannot_land_after_a_holder_without_token_has_rea
 ) -> None:
     shop = await open_shop()
     (old, accounts), (new, others) = shop.first, shop.second
-    log, seen = old.engine().log, []
+    log, seen = old._require_engine().log, []
     read_key = log.read_key
 
     async def take_over() -> None:
@@ -175,7 +175,7 @@ async def test_new_holder_waits_for_previous_holders_prepared_branch(
     with psycopg.connect(database) as dead:
         dead.execute(
             fence_table.store_tokens_sql(
-                table, [HeldLock("alice", coordinator.engine().ids.generate())]
+                table, [HeldLock("alice", coordinator._require_engine().ids.generate())]
             )
         )
         dead.execute(SET, [50])
@@ -231,7 +231,9 @@ async def test_single_fenced_database_commits_in_one_phase(
             assert await accounts.connection(lock=lock) is connection
             assert await accounts.connection() is connection
             await connection.execute(SET, [90])
-        assert [record async for record in scan_all_records(coordinator.engine().log)] == []
+        assert [
+            record async for record in scan_all_records(coordinator._require_engine().log)
+        ] == []
         tokens = dict(query(database, "SELECT * FROM syncpoint_fence"))
         assert tokens == lock.tokens
         with pytest.raises(ConfigurationError, match="several names"):

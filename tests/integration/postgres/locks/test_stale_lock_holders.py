@@ -70,7 +70,7 @@ async def start(schemas, roles):
 
 
 async def free_as_operator(coordinator):
-    engine = coordinator.engine()
+    engine = coordinator._require_engine()
     (view,) = await list_held_locks(engine.log, engine.members)
     assert await force_release(engine.log, view)
 
@@ -106,7 +106,7 @@ async def test_fenced_commit_aborts_while_the_log_is_unavailable(start, database
 
     coordinator, accounts = await start(database)
     async with coordinator.lock("alice") as lock:
-        monkeypatch.setattr(coordinator.engine().log, "read_key", unavailable)
+        monkeypatch.setattr(coordinator._require_engine().log, "read_key", unavailable)
         with pytest.raises(TransactionAborted, match="could not confirm"):
             async with accounts.fenced(lock) as connection:
                 await connection.execute(SET, [1])
@@ -115,7 +115,7 @@ async def test_fenced_commit_aborts_while_the_log_is_unavailable(start, database
 
 async def test_called_service_votes_no_after_losing_its_own_lock():
     async with Coordinator("memory:", cluster="shop") as coordinator:
-        engine = coordinator.engine()
+        engine = coordinator._require_engine()
         with pytest.raises(LockLost):
             async with coordinator.lock("alice") as lock:
                 call = CalleeTransaction(engine, engine.ids.generate(), 10)
@@ -193,7 +193,7 @@ async def test_parallel_transactions_of_one_holder_are_not_evicted(start, databa
 
 async def test_prepared_transaction_of_stalled_holder_is_aborted(start, database, monkeypatch):
     (old, accounts), new = await start(database), await start(database)
-    log, successors = old.engine().log, []
+    log, successors = old._require_engine().log, []
     propose = log.propose
 
     async def stall_then_propose(proposal):

@@ -122,7 +122,7 @@ async def test_deferred_constraint_aborts_both(bank: DurableBank) -> None:
 
 async def test_recorded_abort_wins(bank: DurableBank, points: list[str]) -> None:
     async with bank.coordinator as coordinator:
-        log = coordinator.engine().log
+        log = coordinator._require_engine().log
         with pytest.raises(TransactionAborted, match="an abort was recorded first") as raised:
             async with coordinator.transaction() as transaction:
                 await bank.take(30)
@@ -242,7 +242,7 @@ async def test_close_ends_log_sessions_if_completions_fail(
     log = f"{second_database}?schema={schema}&application_name={schema}"
     sessions = f"SELECT pid FROM pg_stat_activity WHERE application_name = '{schema}'"
     async with DurableBank(log, database, second_database).coordinator as coordinator:
-        engine = coordinator.engine()  # held, so that garbage collection closes nothing
+        engine = coordinator._require_engine()  # held, so that garbage collection closes nothing
         monkeypatch.setattr(engine.completions, "flush", fail)
         assert query(second_database, sessions)
     await until(lambda: not query(second_database, sessions))
@@ -271,7 +271,7 @@ async def test_unanswered_colocated_commit_is_rolled_back_after_abort(bank: Dura
             await until(lambda: proxy.fired)
             caller.cancel()
             await asyncio.wait({caller})
-            await until(lambda: not coordinator.engine().drivers)
+            await until(lambda: not coordinator._require_engine().drivers)
             assert bank.balances() == (100, 100) and bank.in_doubt() == []
             # Its backend has not noticed the lost connection, but must not keep the row locked.
             query(bank.urls[1], "SELECT FROM account FOR UPDATE NOWAIT")

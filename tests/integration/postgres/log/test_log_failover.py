@@ -213,7 +213,7 @@ async def test_older_copy_without_colocated_decision_is_rejected(database, secon
             await bank.give(30)
         query(second_database, "DELETE FROM log_reverted.log WHERE key LIKE 'log/record/%'")
         with pytest.raises(LogUnavailable, match="an older copy"):
-            await coordinator.engine().log.read(transaction.id)
+            await coordinator._require_engine().log.read(transaction.id)
 
 
 async def test_older_copy_stops_heartbeats_and_stays_rejected(primary):

@@ -197,8 +197,10 @@ async def test_holder_of_a_lost_lock_cannot_commit_whichever_token_is_higher(
 
     async with holder.coordinator:
         await asyncio.to_thread(standby.take)
-        ticket = ticket_after(holder.coordinator.engine().ids.newest, id_floor(now_ms() + ahead_ms))
-        monkeypatch.setattr(holder.coordinator.engine().ids, "generate", lambda: ticket)
+        ticket = ticket_after(
+            holder.coordinator._require_engine().ids.newest, id_floor(now_ms() + ahead_ms)
+        )
+        monkeypatch.setattr(holder.coordinator._require_engine().ids, "generate", lambda: ticket)
         with pytest.raises(LockLost, match="may have lost it in a failover"):
             await hold_through_failover()
     assert read_entries(standby) == ["successor"]
@@ -267,7 +269,7 @@ async def test_new_process_does_not_split_the_commit_of_another_service(
     await asyncio.to_thread(standby.promote_in_place)
     [prepared] = gids(standby.url())
     async with Process(standby).coordinator as coordinator:
-        log = coordinator.engine().log
+        log = coordinator._require_engine().log
 
         async def is_quarantined():
             return prepared in [incident.gid for incident in await log.incidents()]
@@ -291,14 +293,14 @@ async def test_lost_write_is_noticed_after_other_clients_have_written_more(serve
     """The write has no decision record, and the new primary passes its revision and position."""
     async with Process(server).coordinator as coordinator:
         await asyncio.to_thread(standby.take)
-        await coordinator.engine().log.set_metadata("lost", "write")
+        await coordinator._require_engine().log.set_metadata("lost", "write")
         standby.promote_in_place()  # blocks the loop, so that the process reconnects late
         for _ in range(3):
             query(standby.url(), "SELECT nextval('syncpoint.revision') FROM generate_series(1, 99)")
             query(standby.url(), "INSERT INTO entry VALUES ('other')")
             query(standby.url(), "SELECT pg_switch_wal()")
         with pytest.raises(LogUnavailable, match="writes that it had acknowledged are missing"):
-            await coordinator.engine().log.read_metadata()
+            await coordinator._require_engine().log.read_metadata()
 
 
 async def test_sweep_of_a_rejected_process_logs_no_traceback(server, caplog):
@@ -307,7 +309,7 @@ async def test_sweep_of_a_rejected_process_logs_no_traceback(server, caplog):
         await until(lambda: coordinator.restart_reason)
         # A read that shares a heartbeat's round gets the LogUnavailable of that round.
         with pytest.raises((ConfigurationError, LogUnavailable)) as rejection:
-            await coordinator.engine().cluster.read_members()
+            await coordinator._require_engine().cluster.read_members()
         for error in (rejection.value, ConfigurationError(coordinator.restart_reason)):
             coordinator._recovery._report_failed_round(error, 1)
     assert not [record for record in caplog.records if record.exc_info]

@@ -86,8 +86,8 @@ async def test_proxy_restart_does_not_repeat_a_running_step(postgres_server, mon
         owner, order = define(proxy.url(url))
         async with other, owner:
             running = asyncio.ensure_future(order())
-            member = owner.engine().member
-            watcher = other.engine()
+            member = owner._require_engine().member
+            watcher = other._require_engine()
             await until(lambda: calls and member in watcher.cluster.known_members)
             with socket.socket() as refusing:
                 refusing.bind(("127.0.0.1", 0))

@@ -273,7 +273,7 @@ async def test_elected_process_skips_the_keys_that_a_snapshot_keeps(
     delete_an_hour_of_keys(url)
     async with coordinator:
         await until(lambda: max(visits, default=0) >= DELETED)
-        await pass_rewind_intervals(coordinator.engine().log)
+        await pass_rewind_intervals(coordinator._require_engine().log)
         await until(lambda: max(visits[-100:]) < DELETED)
 
 
@@ -291,7 +291,7 @@ async def test_queue_finds_a_saga_that_is_due_within_a_gap(log, url, snapshot, m
     async with coordinator:
         await order.with_id("first").enqueue()
         template = (await log.find_saga("first")).start
-        await pass_rewind_intervals(coordinator.engine().log)
+        await pass_rewind_intervals(coordinator._require_engine().log)
         due_ms = now_ms() - HALF_HOUR_MS
         run = RunId(id_floor(due_ms))
         body = codec.encode_start(codec.decode_start(template.body, run=template.run), run=run)

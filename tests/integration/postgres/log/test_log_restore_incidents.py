@@ -162,7 +162,7 @@ def test_log_promotion_is_shown_until_acknowledged(
 
     async def observe(url, undecided):
         async with Coordinator(url, cluster="shop", participants=[]) as coordinator:
-            result = await coordinator.engine().log.propose(Proposal(undecided, ABORT))
+            result = await coordinator._require_engine().log.propose(Proposal(undecided, ABORT))
             assert isinstance(result, Recorded if option else BelowHorizon)
             state = SimpleNamespace(sweep=await coordinator.recover())
             assert metrics._incidents(state) == {("decision log", kind): 1}
@@ -205,7 +205,7 @@ async def test_participant_promotion_reports_the_lost_commits(server, tmp_path, 
         await asyncio.to_thread(standby.replace_origin)
         await coordinator.open(sweep=False)
         report = await coordinator.recover()
-        stored = pending_promotions(await coordinator.engine().log.read_metadata())
+        stored = pending_promotions(await coordinator._require_engine().log.read_metadata())
         await coordinator.close()
     assert {Xid.parse(incident.gid).transaction for incident in report.incidents} == lost
     (promotion,) = stored

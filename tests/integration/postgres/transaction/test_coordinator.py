@@ -125,7 +125,7 @@ async def test_status_of_id_older_than_log_is_forgotten(bank: DurableBank) -> No
 
 async def test_background_sweep_rolls_back_orphan(bank: DurableBank) -> None:
     async with bank.coordinator as coordinator:
-        engine = coordinator.engine()
+        engine = coordinator._require_engine()
         orphan = f"sp:{engine.identity.id}:{'d' * 16}:{id_floor(now_ms())}:{'0' * 16}"
         foreign = orphan.replace(engine.identity.id, "f" * 16)
         for gid in (orphan, foreign):
@@ -279,8 +279,8 @@ async def test_several_coordinators_share_one_log_file(
 
     async with banks[0].coordinator, banks[1].coordinator, banks[2].coordinator:
         await asyncio.gather(*(transfer(bank) for bank in banks for _ in range(10)))
-        identities = {bank.coordinator.engine().identity for bank in banks}
-        alive = await banks[0].coordinator.engine().members.alive()
+        identities = {bank.coordinator._require_engine().identity for bank in banks}
+        alive = await banks[0].coordinator._require_engine().members.alive()
     assert len(identities) == 1 and len(alive) == 3
     assert banks[0].balances() == (70, 130)
 

@@ -125,7 +125,7 @@ async def expect_victim(call):
 
 
 def count_victims(coordinator):
-    return coordinator.engine().stats.deadlocks
+    return coordinator._require_engine().stats.deadlocks
 
 
 @pytest.fixture

@@ -76,7 +76,7 @@ async def test_steps_on_a_silent_database_leave_a_slot_for_another_database(
             proxy.black_hole()
             for _ in range(30):
                 await bill.start()
-            await until(lambda: coordinator.engine().limiter.waiting > 20)
+            await until(lambda: coordinator._require_engine().limiter.waiting > 20)
             for _ in range(10):
                 await insert(coordinator, ledger)
     assert query(second_database, "SELECT count(*) FROM entry") == [(11,)]

@@ -182,7 +182,7 @@ async def test_limiter_shrinks_when_server_has_no_free_connections(
             assert isinstance(error, TransactionAborted) and error.retryable
             assert "too many connections" in str(error)
         async with asyncio.timeout(20):
-            while coordinator.engine().limiter.max_slots > 6:
+            while coordinator._require_engine().limiter.max_slots > 6:
                 await asyncio.sleep(0)
         await asyncio.gather(*(again() for _ in range(60)))
     assert notes(database) == 120 - len(rejected)

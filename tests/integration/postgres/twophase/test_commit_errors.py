@@ -126,7 +126,7 @@ async def open_shop(database, commit, kind, url=None):
         stack.callback(query, database, f"DROP SCHEMA IF EXISTS {shop.log_schema} CASCADE")
         await stack.enter_async_context(shop.coordinator)
         if commit == "deciding":
-            table = shop.coordinator.engine().log.home.table
+            table = shop.coordinator._require_engine().log.home.table
             query(database, TRIGGER.format(table))
             shop.last_table = table.rpartition(".")[2]
         await shop.pay()  # the second transaction of a connection takes the fast path
@@ -269,7 +269,7 @@ async def test_proxy_error_during_commit_cannot_be_followed_by_it(database, comm
             with pytest.raises(TransactionAborted, match="query_timeout") as aborted:
                 await paying
             assert aborted.value.retryable
-            await until(lambda: not shop.coordinator.engine().drivers)
+            await until(lambda: not shop.coordinator._require_engine().drivers)
             assert not query(database, WAITS)
         assert shop.payments == 0
         await shop.assert_next_payments_commit()

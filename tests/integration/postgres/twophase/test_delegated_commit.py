@@ -73,7 +73,7 @@ class Shop:
             await self.run(TAKE, NOTIFY)
 
     async def was_delegated(self) -> bool:
-        record = (await self.coordinator.engine().log.read(self.id)).record
+        record = (await self.coordinator._require_engine().log.read(self.id)).record
         return record.decision.last_resource is not None
 
     async def recover(self) -> Status:
@@ -387,7 +387,7 @@ async def test_restricted_role_commits_with_a_synchronous_standby(tmp_path) -> N
 
 async def test_commit_outlasts_a_brief_outage_of_the_log(shop, database, monkeypatch) -> None:
     async with shop.coordinator:
-        cluster = shop.coordinator.engine().cluster
+        cluster = shop.coordinator._require_engine().cluster
         ask = cluster.can_recover_delegation
         failures = [LogUnavailable("the log is restarting")] * 2
 
@@ -413,7 +413,7 @@ async def test_listed_transaction_can_be_aborted(shop, database, tmp_path, monke
     async with shop.coordinator, Shop(database, tmp_path).coordinator as operator:
 
         async def list_ids() -> list[str]:
-            members = await operator.engine().members.alive()
+            members = await operator._require_engine().members.alive()
             return [each.transaction for member in members.values() for each in member.in_flight]
 
         with pytest.raises(TransactionAborted, match="abort was recorded first"):
@@ -437,7 +437,7 @@ async def test_running_commit_is_undecided(shop, database, tmp_path, is_taken_ov
                 await operator.recover()
                 assert await operator.abort(shop.id) is Status.UNDECIDED
             if is_taken_over:
-                record = (await operator.engine().log.read(shop.id)).record
+                record = (await operator._require_engine().log.read(shop.id)).record
                 with pytest.raises(TransactionError, match="still in progress"):
                     await ask_last_resource(
                         other.accounts, record.decision.last_resource, commit=False
@@ -569,7 +569,7 @@ async def test_operator_records_only_an_unprovable_outcome(server, tmp_path) -> 
     await shop.crash("one-phase:after")
     assert [each.kind for each in await find_blockers(coordinator, "0.5.0")] == ["delegated"]
     await coordinator.open(sweep=False)
-    branch = (await coordinator.engine().log.read(shop.id)).record.decision.last_resource
+    branch = (await coordinator._require_engine().log.read(shop.id)).record.decision.last_resource
     with pytest.raises(ResolveRejected, match="the database reports commit"):
         await resolve(coordinator, parse_order(shop.id, "rollback", branch.id, "guess", by="ann"))
     await coordinator.close()

@@ -54,7 +54,7 @@ async def test_abort_reports_undecided_while_commit_is_in_flight(
         status = await asyncio.to_thread(shop.blocking.abort, error.transaction_id)
         assert status is Status.UNDECIDED
         proxy.heal()
-        await until(lambda: not shop.engine().drivers)
+        await until(lambda: not shop._require_engine().drivers)
         assert await shop.abort(error.transaction_id) is Status.COMMITTED
         assert await shop.status(error.transaction_id) is Status.COMMITTED
         assert query(database, BALANCE) == [(99,)]

@@ -87,7 +87,7 @@ async def open_engine_service(url, set_up="SELECT", **connect_args):
 
 
 def get_log_key(coordinator):
-    return zlib.crc32(coordinator.engine().identity.id.encode()) & 0x7FFF_FFFF
+    return zlib.crc32(coordinator._require_engine().identity.id.encode()) & 0x7FFF_FFFF
 
 
 def as_new_role(url):

@@ -394,6 +394,6 @@ async def test_no_vote_rolls_back_other_prepared_branch(bank: Bank) -> None:
                     ledger = await bank.ledger.connection()
                     await ledger.execute("INSERT INTO entry (note) VALUES ('x'), ('x')")
         assert bank.nothing_is_prepared() and bank.balances() == (100, 100)
-        await until(lambda: not bank.coordinator.engine().drivers)
+        await until(lambda: not bank.coordinator._require_engine().drivers)
         for participant in (bank.accounts, bank.ledger):
             assert_participant_idle(participant)

@@ -114,7 +114,7 @@ def participant_pids(url: str) -> set[object]:
 
 
 async def until_idle(bank: Bank) -> None:
-    await until(lambda: not bank.coordinator.engine().drivers)
+    await until(lambda: not bank.coordinator._require_engine().drivers)
     assert_participant_idle(bank.accounts)
     assert_participant_idle(bank.ledger)
     assert bank.nothing_is_prepared()

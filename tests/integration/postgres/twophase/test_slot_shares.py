@@ -42,7 +42,7 @@ async def test_timeout_names_the_share_if_it_is_the_limit(server, pool_size):
                 await finished.wait()
 
         holders = [asyncio.create_task(order(60)) for _ in range(orders.at_once)]
-        await until(lambda: coordinator.engine().limiter.in_use == len(holders))
+        await until(lambda: coordinator._require_engine().limiter.in_use == len(holders))
         with pytest.raises(TransactionAborted, match="waiting for a transaction slot") as caught:
             await order(0.5)
         finished.set()
@@ -57,7 +57,7 @@ async def test_timeout_names_the_share_if_it_is_the_limit(server, pool_size):
 async def test_surplus_waits_in_the_limiter_and_not_for_a_prepared_slot(server):
     orders = PostgreSQL("orders", new_database(server))
     async with Coordinator("memory:", cluster="shop", participants=[orders]) as coordinator:
-        limiter = coordinator.engine().limiter
+        limiter = coordinator._require_engine().limiter
         finished = asyncio.Event()
 
         async def order():

@@ -74,8 +74,8 @@ async def transfer(bank: DurableBank, level: str = LEVELS[0], key: str | None = 
 async def outlast_heartbeats(coordinator: Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the running transaction count as a long one, and wait until heartbeats have seen it."""
     monkeypatch.setattr(work_report, "PUBLISH_AFTER_SECONDS", 0.0)
-    count = coordinator.engine().cluster._heartbeat_count
-    await until(lambda: coordinator.engine().cluster._heartbeat_count > count + 1)
+    count = coordinator._require_engine().cluster._heartbeat_count
+    await until(lambda: coordinator._require_engine().cluster._heartbeat_count > count + 1)
 
 
 def assert_final(raised: pytest.ExceptionInfo[TransactionAborted], fix: str) -> None:
@@ -126,7 +126,9 @@ async def test_decision_recorded_by_a_branch_has_the_description(bank: DurableBa
             await bank.give(30)
             await bank.take(30)
     async with bank.coordinator as coordinator:
-        readings = [await coordinator.engine().log.read(t.id_in_logs) for t in (aborted, committed)]
+        readings = [
+            await coordinator._require_engine().log.read(t.id_in_logs) for t in (aborted, committed)
+        ]
     refund, pay = [decode_description(reading.record.description) for reading in readings]
     assert (refund.name, refund.abort.summary) == ("refund", "ValueError: no")
     assert (pay.name, pay.key, pay.labels, pay.abort) == ("pay", "k", {"order": "17"}, None)
@@ -138,7 +140,7 @@ async def test_staged_write_sees_log_changes_after_its_snapshot(
     bank: DurableBank, schema: str, change: str
 ) -> None:
     async with bank.coordinator as coordinator:
-        log = coordinator.engine().log
+        log = coordinator._require_engine().log
         with pytest.raises(TransactionAborted):
             async with coordinator.transaction() as transaction:
                 await execute(bank.ledger, "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
@@ -147,7 +149,7 @@ async def test_staged_write_sees_log_changes_after_its_snapshot(
                 if change == "abort":
                     await log.propose(Proposal(transaction.id, ABORT))
                 elif change == "horizon":
-                    await log.raise_horizon(coordinator.engine().ids.generate())
+                    await log.raise_horizon(coordinator._require_engine().ids.generate())
                 else:
                     update = f"UPDATE {schema}.log SET modified = 99 WHERE key = 'log/log'"
                     query(bank.urls[1], update)
@@ -431,7 +433,7 @@ async def test_two_stock_databases_allow_one_writer(
 ) -> None:
     bank = DurableBank(log, new_database(stock_server), stock_database)
     async with bank.coordinator as coordinator:
-        assert coordinator.engine().limiter.max_slots == 4
+        assert coordinator._require_engine().limiter.max_slots == 4
         for reader, writer in ((bank.accounts, bank.ledger), (bank.ledger, bank.accounts)):
             async with coordinator.transaction():
                 await execute(reader, "SELECT * FROM account")

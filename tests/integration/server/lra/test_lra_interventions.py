@@ -34,7 +34,7 @@ async def test_stuck_lra_is_ended(tmp_path, monkeypatch, end, verb, status, call
         await lras.join(lra, shop.link("stock", "complete compensate"))
         if end:
             await lras.put(f"{lra}/{end}")
-        journal, run = lras.coordinator.engine().log, parse_run_id(lra)
+        journal, run = lras.coordinator._require_engine().log, parse_run_id(lra)
         request = Intervention(verb, "ada", "ticket 7")
         preview = await apply_intervention(journal, run, request, dry_run=True)
         assert "/stock/compensate" in " ".join(preview.consequences)
@@ -93,4 +93,4 @@ async def test_lra_that_ends_during_a_scan_is_counted_once(tmp_path, monkeypatch
 
         await lras.keeper._recover_if_needed(states[moment], ())
 
-        assert lras.coordinator.engine().stats.actions["Cancelled"] == 1
+        assert lras.coordinator._require_engine().stats.actions["Cancelled"] == 1

@@ -44,7 +44,7 @@ class DurableBank(TwoDatabases):
             return transaction.id
 
     async def incidents(self) -> list[Incident]:
-        return list(await self.coordinator.engine().log.incidents())
+        return list(await self.coordinator._require_engine().log.incidents())
 
     def balances(self, who: str = "alice") -> tuple[object, ...]:
         statement = f"SELECT balance FROM account WHERE id = '{who}'"

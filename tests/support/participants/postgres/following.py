@@ -28,7 +28,7 @@ def read_entries(server: EmbeddedServer) -> list[object]:
 
 async def list_log_incidents(coordinator: Coordinator) -> list[str]:
     """Return the kinds of the incidents about the log itself."""
-    log = coordinator.engine().log
+    log = coordinator._require_engine().log
     incidents = [*await log.incidents(), *pending_promotions(await log.read_metadata())]
     return [incident_kind(each) for each in incidents if each.participant == DECISION_LOG]
 
@@ -38,8 +38,8 @@ async def until_reconnected(coordinator: Coordinator) -> None:
 
     async def is_reconnected() -> bool:
         with suppress(LogUnavailable):
-            await coordinator.engine().log.resources()
-            return not coordinator.engine().is_heartbeat_failing
+            await coordinator._require_engine().log.resources()
+            return not coordinator._require_engine().is_heartbeat_failing
         return False
 
     await until(is_reconnected)

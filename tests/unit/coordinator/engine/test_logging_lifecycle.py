@@ -26,7 +26,7 @@ pytestmark = virtual_clock
 async def test_open_and_close_are_logged(records: CapturedRecords) -> None:
     shop = RecordingShop()
     async with shop.coordinator:
-        engine = shop.coordinator.engine()
+        engine = shop.coordinator._require_engine()
         driver = engine.begin(5.0)
     opened, closed = records.one("opened"), records.one("closed")
     assert opened.member == closed.member == engine.member

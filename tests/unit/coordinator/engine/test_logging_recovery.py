@@ -51,7 +51,7 @@ async def test_idempotency_key_attempts_are_logged(
     shop: RecordingShop, records: CapturedRecords
 ) -> None:
     async with shop.coordinator:
-        engine = shop.coordinator.engine()
+        engine = shop.coordinator._require_engine()
         dead = engine.ids.generate()
         attempt = KeyAttempt(dead, 60_000, DEAD)
         await engine.log.name_attempt(Claim("key", "order-1"), attempt, None)

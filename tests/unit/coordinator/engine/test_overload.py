@@ -239,7 +239,7 @@ async def test_early_rejection_is_counted_and_not_retried() -> None:
     async with serve() as service:
         await service.offer(4 * CAPACITY, 4 * TIMEOUT)
         rejections = [error for error in service.failures if isinstance(error, Overloaded)]
-        assert service.coordinator.engine().limiter.rejected == len(rejections)
+        assert service.coordinator._require_engine().limiter.rejected == len(rejections)
         error = rejections[-1]
         assert "the process is overloaded" in str(error)
         assert error.retryable and error.retry_after >= 1 and not error.timed_out

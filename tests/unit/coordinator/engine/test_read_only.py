@@ -46,7 +46,7 @@ async def fail(coordinator, error):
 
 async def problems_after(coordinator, seconds):
     await asyncio.sleep(seconds)
-    (heartbeat,) = (await coordinator.engine().cluster.read_members()).values()
+    (heartbeat,) = (await coordinator._require_engine().cluster.read_members()).values()
     return heartbeat.problems
 
 

@@ -60,7 +60,7 @@ def get_store(coordinator):
 
 
 def prepare(coordinator, transaction=None, member=None):
-    engine = coordinator.engine()
+    engine = coordinator._require_engine()
     transaction = transaction or engine.ids.generate()
     xid = Xid(engine.identity.id, member or engine.member, transaction, secrets.token_hex(8))
     get_store(coordinator).prepared[xid.branch] = xid, {"sold": 1}
@@ -69,12 +69,16 @@ def prepare(coordinator, transaction=None, member=None):
 
 async def decide_and_stop(coordinator, *branches, last=None):
     decision = Decision(Verdict.DELEGATED if last else Verdict.COMMIT, branches, last)
-    await coordinator.engine().log.propose(Proposal(decision.named[0].xid.transaction, decision))
+    await coordinator._require_engine().log.propose(
+        Proposal(decision.named[0].xid.transaction, decision)
+    )
     await coordinator.close()
 
 
 async def read_keys(coordinator):
-    return {each.name: each.identity for each in await coordinator.engine().log.resources()}
+    return {
+        each.name: each.identity for each in await coordinator._require_engine().log.resources()
+    }
 
 
 @pytest.mark.parametrize("member", [None, DEAD], ids=["this release", "earlier release"])
@@ -108,8 +112,10 @@ async def test_commit_with_a_branch_in_each_is_finished_by_both(service):
         second = prepare(payments, first.xid.transaction)
         await decide_and_stop(stock, first, second)
         # As if the commit was recorded after the sweep had read the log.
-        await payments.engine().recover(RecoveryCase(first.xid.transaction, (second,), None))
-        await payments.engine().completions.flush()
+        await payments._require_engine().recover(
+            RecoveryCase(first.xid.transaction, (second,), None)
+        )
+        await payments._require_engine().completions.flush()
         (view,) = (await take_snapshot(payments)).views
         assert {each.branch: each.state for each in view.branches} == {
             first.id: BranchViewState.NOT_CONFIGURED,
@@ -157,11 +163,11 @@ async def test_moved_database_takes_over_the_key(service):
 
 
 async def is_purging(coordinator):
-    transaction = coordinator.engine().ids.generate()
+    transaction = coordinator._require_engine().ids.generate()
     await asyncio.sleep(15)
-    coordinator.engine().ids.generate()
+    coordinator._require_engine().ids.generate()
     await asyncio.sleep(15)
-    return coordinator.engine().ids.horizon > transaction
+    return coordinator._require_engine().ids.horizon > transaction
 
 
 @pytest.mark.parametrize(
@@ -224,7 +230,7 @@ async def test_corrected_url_is_accepted_while_the_other_service_is_busy(service
             await asyncio.sleep(1)
             assert await find_blockers(payments, "0.5.0")
             async with service("stock") as stock:
-                assert stock.engine().locator.keys == {"db": "db"}
+                assert stock._require_engine().locator.keys == {"db": "db"}
         await paying
 
 
@@ -251,7 +257,8 @@ async def test_services_that_race_for_a_key_are_both_registered(service, monkeyp
     await asyncio.gather(stock.open(), payments.open())
     await asyncio.sleep(3)
     assert await read_keys(stock) == {
-        each.engine().locator.get_key("db"): get_store(each).identity for each in (stock, payments)
+        each._require_engine().locator.get_key("db"): get_store(each).identity
+        for each in (stock, payments)
     }
     await asyncio.gather(stock.close(), payments.close())
 
@@ -268,8 +275,8 @@ async def test_open_repeats_a_write_that_timed_out(service, monkeypatch, is_appl
 
     monkeypatch.setattr(DirectoryEntry, "store", time_out_once)
     async with service("stock") as stock:
-        (resource,) = (await read_entry(stock.engine().log, "db")).resources
-        assert resource.members == [stock.engine().member]
+        (resource,) = (await read_entry(stock._require_engine().log, "db")).resources
+        assert resource.members == [stock._require_engine().member]
 
 
 async def test_open_fails_if_the_directory_stays_locked(service, monkeypatch):
@@ -283,7 +290,7 @@ async def test_open_fails_if_the_directory_stays_locked(service, monkeypatch):
 
 async def test_member_that_was_pruned_before_it_joined_registers_again(service):
     async with service("stock") as stock:
-        engine = stock.engine()
+        engine = stock._require_engine()
         entry = await read_entry(engine.log, "db")
         entry.resources[0].members.clear()
         await entry.store(engine.log)
@@ -302,7 +309,9 @@ async def test_services_that_start_together_get_their_own_keys(service):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(TransactionEngine, "start", join_late)
         await asyncio.gather(stock.open(), payments.open())
-    await until(lambda: stock.engine().locator.keys != payments.engine().locator.keys)
+    await until(
+        lambda: stock._require_engine().locator.keys != payments._require_engine().locator.keys
+    )
     await asyncio.gather(stock.close(), payments.close())
 
 
@@ -310,7 +319,7 @@ async def test_each_resource_has_its_own_watermark_and_history(service, caplog):
     async with service("stock") as stock, service("payments") as payments:
         await asyncio.sleep(12)
         await stock.close()
-        log = payments.engine().log
+        log = payments._require_engine().log
         before = await log.resources()
         await asyncio.sleep(MAX_IDLE_SECONDS)
         after = await log.resources()
@@ -325,12 +334,12 @@ async def test_directory_drops_only_old_members_that_nothing_needs(service):
     await stock.open(sweep=False)
     await crashed.open(sweep=False)
     await decide_and_stop(crashed, prepare(crashed))
-    log = stock.engine().log
+    log = stock._require_engine().log
     entry = await read_entry(log, "db")
     members = entry.resources[0].members
     members += [f"{number:016x}" for number in range(2 * RECENT_MEMBERS - 2)]
     await entry.store(log)
     async with script:
         kept = (await read_entry(log, "db")).resources[0].members
-        assert kept == [*members[:2], *members[-RECENT_MEMBERS:], script.engine().member]
+        assert kept == [*members[:2], *members[-RECENT_MEMBERS:], script._require_engine().member]
     await stock.close()

@@ -34,7 +34,7 @@ async def test_burst_of_threads_succeeds() -> None:
 
     threads = [threading.Thread(target=lambda: committed.append(work())) for _ in range(THREADS)]
     async with coordinator:
-        limiter = coordinator.engine().limiter
+        limiter = coordinator._require_engine().limiter
         for thread in threads:
             thread.start()
         try:
@@ -51,7 +51,7 @@ async def test_threads_are_rejected_while_the_event_loop_of_an_overloaded_proces
     coordinator = Coordinator("memory:", cluster="shop", participants=[PooledStore("store")])
     pay = coordinator.transactional(timeout=timeout, name="pay")(lambda: None)
     async with coordinator:
-        limiter = coordinator.engine().limiter
+        limiter = coordinator._require_engine().limiter
         now = limiter.clock()
         limiter.rule.note_failure(QueueWait("pay", now - timeout, now), now)
         limiter.rule.note_service("pay", timeout / 10, now)

@@ -70,7 +70,7 @@ async def test_failure_detection_timeout_is_validated_and_published():
         Settings(failure_detection_timeout=0.5).validate()
     settings = Settings(failure_detection_timeout=7)
     async with Coordinator("memory:", cluster="a", settings=settings) as coordinator:
-        (heartbeat,) = (await coordinator.engine().cluster.read_members()).values()
+        (heartbeat,) = (await coordinator._require_engine().cluster.read_members()).values()
     assert heartbeat.failure_detection_timeout == 7
 
 
@@ -89,7 +89,7 @@ async def test_clock_of_stopped_file_member_advances(tmp_path):
 @contextmanager
 def failing_writes(coordinator, *, until=None, after=0):
     """Fail the coordinator's lock writes but the first `after`; yield the list of attempts."""
-    log, attempts = coordinator.engine().log, []
+    log, attempts = coordinator._require_engine().log, []
     name_attempt = log.name_attempt
 
     async def fail(*arguments):
@@ -127,7 +127,7 @@ async def test_release_is_retried_without_blocking_the_caller(pair, monkeypatch)
 
 async def test_waiter_outlasts_the_last_failed_heartbeat_of_an_outage(pair):
     one, _ = pair
-    one.engine().cluster.heartbeat_error = LogUnavailable("the log was down")
+    one._require_engine().cluster.heartbeat_error = LogUnavailable("the log was down")
     async with one.lock("a", wait=10) as lock:
         assert lock.token
 
@@ -138,12 +138,12 @@ async def test_release_retries_end_with_the_ttl(pair):
         async with one.lock("a", ttl=0.1):
             outage.enter_context(failing_writes(one))
         async with asyncio.timeout(10):
-            await until(lambda: not one.engine().releasing)
+            await until(lambda: not one._require_engine().releasing)
 
 
 async def test_saga_does_not_reuse_a_lock_that_it_is_releasing(pair):
     one, other = pair
-    engine, run = one.engine(), RunId(one.engine().ids.generate())
+    engine, run = one._require_engine(), RunId(one._require_engine().ids.generate())
     async with other.lock("b"):
         with failing_writes(one, after=1) as attempts:
             with pytest.raises(LockTimeout):
@@ -157,7 +157,7 @@ async def test_saga_does_not_reuse_a_lock_that_it_is_releasing(pair):
 
 async def test_operator_is_told_when_freeing_fails(pair):
     one, other = pair
-    engine = other.engine()
+    engine = other._require_engine()
     async with one.lock("a"):
         (view,) = await list_held_locks(engine.log, engine.members)
         with failing_writes(other), pytest.raises(LogUnavailable):
@@ -168,7 +168,9 @@ async def test_lock_with_a_ticket_in_the_future_expires_for_callers_that_do_not_
     """A process whose clock was ahead has used the name, and later tickets must be greater."""
     one, other = pair
     tomorrow = id_floor(int(time.time() * 1000) + 86_400_000)
-    await one.engine().log.name_attempt(Claim(LOCKS, "a"), KeyAttempt(tomorrow, 0, HOLDER), None)
+    await one._require_engine().log.name_attempt(
+        Claim(LOCKS, "a"), KeyAttempt(tomorrow, 0, HOLDER), None
+    )
     with pytest.raises(LockLost):
         async with one.lock("a", ttl=0.2), asyncio.timeout(5):
             while not await try_lock(other, "a"):
@@ -178,7 +180,9 @@ async def test_lock_with_a_ticket_in_the_future_expires_for_callers_that_do_not_
 async def test_renewal_restarts_the_ttl_that_an_earlier_caller_observed(pair):
     one, other = pair
     tomorrow = id_floor(int(time.time() * 1000) + 86_400_000)
-    await one.engine().log.name_attempt(Claim(LOCKS, "a"), KeyAttempt(tomorrow, 0, HOLDER), None)
+    await one._require_engine().log.name_attempt(
+        Claim(LOCKS, "a"), KeyAttempt(tomorrow, 0, HOLDER), None
+    )
     async with one.lock("a", ttl=0.05) as lock:
         assert not await try_lock(other, "a")
         await asyncio.sleep(0.1)
@@ -196,7 +200,7 @@ async def try_lock(coordinator, name):
 
 async def test_late_release_does_not_mark_the_next_block_as_lost(pair, monkeypatch):
     monkeypatch.setattr(lock_module, "RELEASE_WAIT_SECONDS", 0.01)
-    engine, responds = pair[0].engine(), asyncio.Event()
+    engine, responds = pair[0]._require_engine(), asyncio.Event()
     lock, name_attempt = pair[0].lock("a"), engine.log.name_attempt
 
     async def delay_once(*arguments):
@@ -213,7 +217,7 @@ async def test_late_release_does_not_mark_the_next_block_as_lost(pair, monkeypat
 
 
 async def test_local_waiter_that_overtakes_a_release_causes_no_lock_lost(pair, monkeypatch):
-    log = pair[0].engine().log
+    log = pair[0]._require_engine().log
     name_attempt = log.name_attempt
 
     async def let_waiter_overtake(*arguments):
@@ -249,7 +253,7 @@ async def test_key_held_by_an_unconfirmed_member_is_reported_as_in_use(monkeypat
     crashed._keepalive_task.cancel()
     restarted = await join(shelf, WATCHER)
     async with Coordinator("memory:", cluster="a") as coordinator:
-        engine = coordinator.engine()
+        engine = coordinator._require_engine()
         attempt = KeyAttempt(engine.ids.generate(), 60_000, HOLDER)
         await engine.log.name_attempt(Claim(idempotency.KEY_SPACE, "order"), attempt, None)
         with pytest.MonkeyPatch.context() as patch, pytest.raises(TransactionAborted):
@@ -265,13 +269,13 @@ async def test_waiter_whose_clock_is_ahead_honours_the_ttl_of_a_holder_it_never_
     """The members see a clock that is a day ahead, and the engine has the corrected time."""
     one, other = pair
     shelf, tomorrow = MemoryStoreState(), time.time() + 86_400
-    silent = await join(shelf, one.engine().member)
+    silent = await join(shelf, one._require_engine().member)
     await silent.register_holder(86_400)
     silent._keepalive_task.cancel()
     monkeypatch.setattr(kv, "MIN_FAILURE_TIMEOUT", 0.05)
     monkeypatch.setattr(kv, "system_ms", lambda: int(tomorrow * 1000))
     latecomer = await join(shelf, WATCHER, Heartbeat(int(tomorrow * 1000), 1))
-    monkeypatch.setattr(other.engine().members, "find_holder", latecomer.find_holder)
+    monkeypatch.setattr(other._require_engine().members, "find_holder", latecomer.find_holder)
     async with one.lock("a", ttl=60):
         assert not await try_lock(other, "a")
     await latecomer.leave()

@@ -56,7 +56,7 @@ async def test_lock_is_exclusive_and_waiters_learn_holder(
             async with one.lock("a", "stock/17", wait=5):
                 pass
         waiting = asyncio.create_task(_token(other, "stock/17"))
-        await until(lambda: other.engine().reporter.awaited_locks)
+        await until(lambda: other._require_engine().reporter.awaited_locks)
     assert await waiting > token
     with pytest.raises(LockLost, match="block has ended"):
         _ = lock.token
@@ -147,7 +147,7 @@ async def test_purged_name_never_gives_smaller_token(
 ) -> None:
     """The name is purged between being read and being acquired."""
     one, other = pair
-    log = one.engine().log
+    log = one._require_engine().log
     former = await _token(one, "a")
     much_later = id_floor(former + 2 * HOUR_MS)
 
@@ -218,7 +218,7 @@ async def test_cancelled_waiter_leaves_no_state(
         taking_it.cancel()
         await asyncio.gather(taking_it, return_exceptions=True)
         assert await _token(other, "a", wait=1)
-    assert one.engine().reporter.awaited_locks == {}
+    assert one._require_engine().reporter.awaited_locks == {}
 
 
 async def test_transactional_function_runs_under_its_lock() -> None:
@@ -252,7 +252,7 @@ async def test_transactional_function_runs_under_its_lock() -> None:
             runs.append(1)
             if len(runs) == 1:
                 state = await _state(coordinator, "a")
-                await acquire.try_release(coordinator.engine().log, "a", state)
+                await acquire.try_release(coordinator._require_engine().log, "a", state)
 
         await loses_it_once()
         assert len(runs) == 2
@@ -262,7 +262,7 @@ async def test_transactional_function_runs_under_its_lock() -> None:
 
 
 async def _state(coordinator: Coordinator, name: str) -> acquire.KeyAttempt:
-    attempts = await coordinator.engine().log.attempts("lock", "", 10)
+    attempts = await coordinator._require_engine().log.attempts("lock", "", 10)
     return attempts[name]
 
 

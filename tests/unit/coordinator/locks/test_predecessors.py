@@ -85,7 +85,7 @@ async def test_next_holder_waits_after_decorated_function(bank):
 
 
 async def test_next_holder_waits_after_forced_release(bank):
-    engine = bank.next.engine()
+    engine = bank.next._require_engine()
     with pytest.raises(LockLost):
         async with bank.holder.lock(NAME):
             await bank.withdraw()
@@ -95,7 +95,7 @@ async def test_next_holder_waits_after_forced_release(bank):
 
 
 async def test_next_holder_waits_while_release_is_retried(bank, monkeypatch):
-    log = bank.holder.engine().log
+    log = bank.holder._require_engine().log
     name_attempt = log.name_attempt
 
     async def hang_once(*_):
@@ -110,7 +110,7 @@ async def test_next_holder_waits_while_release_is_retried(bank, monkeypatch):
 
 
 async def test_next_holder_waits_after_unknown_outcome(bank, monkeypatch):
-    log = bank.holder.engine().log
+    log = bank.holder._require_engine().log
     propose = log.propose
 
     async def withhold_response(proposal):
@@ -144,7 +144,7 @@ async def test_release_waits_for_one_phase_commit(bank, monkeypatch):
 
 
 async def test_next_holder_waits_for_last_resource(bank):
-    engine = bank.holder.engine()
+    engine = bank.holder._require_engine()
     transaction = engine.ids.generate()
     last = Branch(Xid(engine.identity.id, engine.member, transaction, "a" * 16), "legacy")
     with pytest.raises(LockLost):
@@ -175,7 +175,7 @@ async def test_released_lock_is_acquired_with_one_read_and_one_write(bank):
     async with bank.holder.lock(NAME):
         await bank.withdraw()
     requests = []
-    bank.next.engine().log.watch = lambda kind, request: requests.append(kind) or request
+    bank.next._require_engine().log.watch = lambda kind, request: requests.append(kind) or request
     async with bank.next.lock(NAME):
         assert requests == ["read", "decide"]
 
@@ -201,7 +201,7 @@ async def test_next_holder_waits_for_step_of_terminated_saga(
 
     await close_account.with_id("close-1").start(NAME if is_related else "account/bob", True)
     await until(lambda: bank.accounts.is_committing)
-    log = bank.next.engine().log
+    log = bank.next._require_engine().log
     (run,) = (await log.sagas(None, 10)).runs
     await intervene(log, run.start.saga, lambda state: marks.terminate(state, "ada", "stuck"))
     if is_related:
@@ -248,7 +248,7 @@ async def test_step_of_terminated_saga_cannot_commit_behind_the_check(bank, monk
 
     await close_account.with_id("close-1").start()
     await until(lambda: locks)
-    log = bank.next.engine().log
+    log = bank.next._require_engine().log
     (run,) = (await log.sagas(None, 10)).runs
     await intervene(log, run.start.saga, lambda state: marks.terminate(state, "ada", "stuck"))
     list_commits = predecessors.list_saga_commits

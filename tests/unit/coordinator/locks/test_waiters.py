@@ -25,7 +25,7 @@ HOLD_SECONDS = 0.02
 async def pair():
     url = f"memory:waiters{time.monotonic_ns()}"
     async with Coordinator(url, cluster="a") as one, Coordinator(url, cluster="a") as other:
-        await until(lambda: one.engine().cluster.member_count == 2)
+        await until(lambda: one._require_engine().cluster.member_count == 2)
         yield one, other
 
 
@@ -38,7 +38,7 @@ async def hold(coordinator, *names, wait=600.0, seconds=HOLD_SECONDS):
 @pytest.mark.parametrize("backlog", [500, pytest.param(5000, marks=pytest.mark.long)])
 async def test_backlog_is_served_in_order_at_a_constant_cost(pair, backlog):
     one, _ = pair
-    calls = count_calls(one.engine().log, "read_key", "name_attempt")
+    calls = count_calls(one._require_engine().log, "read_key", "name_attempt")
     costs = []
     for size in (50, backlog):
         calls.clear()
@@ -98,7 +98,7 @@ async def test_queued_waiter_times_out_on_time_and_frees_its_other_names(pair, w
     one, other = pair
     async with other.lock("b"):
         first = asyncio.create_task(hold(one, "b"))
-        await until(lambda: one.engine().reporter.awaited_locks)
+        await until(lambda: one._require_engine().reporter.awaited_locks)
         began = time.monotonic()
         with pytest.raises(LockTimeout, match="is held by process"):
             await hold(one, "a", "b", wait=wait)

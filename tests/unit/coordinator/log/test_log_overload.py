@@ -71,7 +71,7 @@ def stock():
 @pytest.fixture
 async def coordinator(writer, stock):
     async with Coordinator("memory:", cluster="shop", participants=[stock]) as coordinator:
-        coordinator.engine().log_admission.limiter.max_slots = MAX_LOG_WRITERS
+        coordinator._require_engine().log_admission.limiter.max_slots = MAX_LOG_WRITERS
         yield coordinator
 
 
@@ -133,7 +133,7 @@ async def test_rejected_and_cancelled_commits_abort_and_return_their_turns(coord
     assert cancelled.cancelled()
     for number in "late", len(calls):
         assert transactions[number].outcome is Outcome.ABORTED
-    assert coordinator.engine().log_admission.limiter.in_use == 0
+    assert coordinator._require_engine().log_admission.limiter.in_use == 0
 
 
 @pytest.mark.parametrize(
@@ -152,7 +152,7 @@ async def test_rejected_key_is_aborted_only_if_it_has_not_committed(
             pass
 
     await record("committed")
-    admission = coordinator.engine().log_admission
+    admission = coordinator._require_engine().log_admission
     if not can_read:
         admission.key_reads = asyncio.Semaphore(0)
     backlog = asyncio.gather(*(record(f"order-{number}") for number in range(200)))
@@ -183,7 +183,7 @@ async def test_writer_of_a_shared_log_keeps_its_rate_under_overload(monkeypatch,
     monkeypatch.setattr(coordinator_module, "open_log", lambda _: (log, MemoryMembership()))
     monkeypatch.setattr(aborts, "MAX_ABORTS_PER_FLUSH", 1)
     async with Coordinator("memory:", cluster="shop") as coordinator:
-        coordinator.engine().log_admission.limiter.max_slots = 12
+        coordinator._require_engine().log_admission.limiter.max_slots = 12
         started = asyncio.get_running_loop().time()
         await asyncio.gather(*map(record, range(12)))
         capacity = 12 / (asyncio.get_running_loop().time() - started)

@@ -58,7 +58,7 @@ class Cluster:
             await commit(purger, None)  # the horizon does not pass the newest id
             await asyncio.sleep(sweeps.HOUSEKEEPING_SECONDS)
             await purger.recover()
-            log = purger.engine().log
+            log = purger._require_engine().log
             await purge_sagas(purger, log, build_tombstone)
             return log.state
 
@@ -174,7 +174,9 @@ async def test_expired_id_needs_no_space_for_a_tombstone(cluster):
         raise LogFull("no space")
 
     async with cluster.process() as purger:
-        assert (await purge_sagas(purger, purger.engine().log, refuse_tombstone)).sagas == 1
+        assert (
+            await purge_sagas(purger, purger._require_engine().log, refuse_tombstone)
+        ).sagas == 1
 
 
 async def test_unused_default_does_not_prolong_keys(cluster):
@@ -220,14 +222,14 @@ async def test_shorten_releases_existing_data(cluster):
     async with cluster.process(key_retention=7 * DAY) as writer:
         await commit(writer, "order")
     async with cluster.process(key_retention=2 * HOUR) as operator:
-        await operator.engine().retention.shorten()
+        await operator._require_engine().retention.shorten()
     assert has_key(await cluster.purge_after(HOUR), "order")
     assert not has_key(await cluster.purge_after(2 * HOUR), "order")
 
 
 async def test_damaged_periods_stop_purges_until_reset(cluster):
     async with cluster.process() as coordinator:
-        engine = coordinator.engine()
+        engine = coordinator._require_engine()
         await engine.log.set_metadata(METADATA_NAME, "[{")
         with pytest.raises(LogUnavailable, match="shorten-retention"):
             await purge_sagas(coordinator, engine.log)

@@ -137,7 +137,7 @@ class Process:
         self.listen = listen
 
     def pose_as_release(self, release: str) -> None:
-        engine = self.coordinator.engine()
+        engine = self.coordinator._require_engine()
         build = engine.cluster.build_heartbeat
         engine.cluster.build_heartbeat = lambda: replace(build(), release=release)
 
@@ -176,12 +176,12 @@ class Cluster:
     async def impair(self) -> None:
         """Make the oldest seven unfit. Silent and old ones cannot log in, and do not say so."""
         await asyncio.sleep(5)
-        assert not self.processes[7].coordinator.engine().swept
+        assert not self.processes[7].coordinator._require_engine().swept
         is_silent = self.fault in ("silent", "old")
         for process in self.processes[:7]:
             process.fault = "login" if is_silent else self.fault
             if is_silent:
-                process.coordinator.engine().duties.report_failure = lambda is_holder: None
+                process.coordinator._require_engine().duties.report_failure = lambda is_holder: None
 
     def is_committed(self) -> bool:
         return all(store.committed for store in self.stores.values())
@@ -226,7 +226,7 @@ async def undecided_crash(cluster, healthy):
 async def commit_of_live_owner(cluster, healthy):
     owner = await cluster.add("route", is_client=True)
     await cluster.impair()
-    owner.coordinator.engine().run_until_closed(owner.transfer())
+    owner.coordinator._require_engine().run_until_closed(owner.transfer())
     return cluster.is_committed
 
 
@@ -235,7 +235,7 @@ async def housekeeping(cluster, healthy):
     since_ms = time.time() * 1000
 
     async def is_swept() -> bool:
-        resources = await healthy.coordinator.engine().log.resources()
+        resources = await healthy.coordinator._require_engine().log.resources()
         return min(resource.swept_ms for resource in resources) > since_ms
 
     return is_swept
@@ -354,9 +354,9 @@ async def purge(cluster, healthy):
 
 async def census(cluster, healthy):
     for process in cluster.processes:
-        process.coordinator.engine().stats.sagas.is_exported = True
+        process.coordinator._require_engine().stats.sagas.is_exported = True
     await cluster.impair()
-    return lambda: healthy.coordinator.engine().stats.sagas.censuses
+    return lambda: healthy.coordinator._require_engine().stats.sagas.censuses
 
 
 LOG_FAULTS = {"login": PROMPT, "old": PROMPT, "silent": SLOW}
@@ -446,7 +446,7 @@ async def test_slow_workers_ask_for_turns_although_sweepers_are_healthy(cluster)
         await sweeper.coordinator.open()
     *elected, healthy = [await cluster.add() for _ in range(3)]
     await asyncio.sleep(10)
-    assert not any(worker.coordinator.engine().swept for worker in elected)
+    assert not any(worker.coordinator._require_engine().swept for worker in elected)
     for worker in elected:
         worker.fault = "slow-log"
     await asyncio.sleep(1)
@@ -526,8 +526,8 @@ async def test_heartbeat_reports_problem_only_while_it_lasts(cluster, fault, pro
         for _ in range(seconds):
             await client.job.enqueue(0)
             await asyncio.sleep(1)
-        members = await client.coordinator.engine().cluster.read_members()
-        return members[unfit.coordinator.engine().member].problems
+        members = await client.coordinator._require_engine().cluster.read_members()
+        return members[unfit.coordinator._require_engine().member].problems
 
     assert await read_problems(fault, 3) == ()
     assert problem in await read_problems(fault, PROMPT)
@@ -549,7 +549,7 @@ async def test_heartbeat_reports_a_job_that_keeps_failing(cluster, method, job, 
     async def fail(*args, **options):
         raise error("broken")
 
-    engine = (await cluster.add()).coordinator.engine()
+    engine = (await cluster.add()).coordinator._require_engine()
     with patch.object(type(engine.log), method, fail):
         await asyncio.sleep(2 * PROMPT)
     problem = f"the background job {job} fails" if error is KeyError else LOG_PROBLEM

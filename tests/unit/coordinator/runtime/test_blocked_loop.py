@@ -74,7 +74,7 @@ async def test_commit_on_blocked_loop_has_unknown_outcome(shop: Coordinator, sto
             go_on.set()
             error = task.exception(PATIENCE)
         assert isinstance(error, OutcomeUnknown) and "has been blocked" in str(error)
-        await until(lambda: not shop.engine().drivers)
+        await until(lambda: not shop._require_engine().drivers)
         assert await shop.abort(error.transaction_id) is Status.ABORTED
     assert stock.committed == {}
 

@@ -93,7 +93,7 @@ async def test_in_doubt_metrics_per_participant(shop: RecordingShop) -> None:
 
 async def test_needs_person_metric_counts_incidents(shop: RecordingShop) -> None:
     async with shop.coordinator:
-        log = shop.coordinator.engine().log
+        log = shop.coordinator._require_engine().log
         await log.report(Incident("a", "stock", None, "old", 1))
         await log.report(Incident("b", "stock", BranchOutcomeKind.HEURISTIC_COMMIT, "by hand", 2))
         await log.report(Incident("c", "stock", None, "old", 3))

@@ -106,8 +106,8 @@ async def test_transaction_is_counted_before_caller_resumes(fails):
                 await stock.put("a", 1)
                 if fails:
                     raise Failure
-        assert sum(shop.engine().stats.ended.values()) == 1
-        assert not shop.engine().drivers
+        assert sum(shop._require_engine().stats.ended.values()) == 1
+        assert not shop._require_engine().drivers
 
 
 def test_stop_lets_cancelled_task_release_its_socket(monkeypatch):

@@ -109,7 +109,7 @@ async def test_assert_atomic_reports_running_transaction(shop: Shop) -> None:
 
     async with shop.coordinator as coordinator, asyncio.TaskGroup() as tasks:
         tasks.create_task(sell_slowly())
-        await until(lambda: coordinator.engine().drivers)
+        await until(lambda: coordinator._require_engine().drivers)
         with pytest.raises(AssertionError, match="still runs"):
             await assert_atomic(coordinator, within=0.05)
         proceed.set()

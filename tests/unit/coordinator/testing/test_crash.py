@@ -56,7 +56,7 @@ async def test_crash_stops_task_that_loses_the_cancellation(
 ) -> None:
     async with shop.coordinator:
         request = LosesCancellation()
-        monkeypatch.setattr(shop.coordinator.engine().members, "send_heartbeat", request)
+        monkeypatch.setattr(shop.coordinator._require_engine().members, "send_heartbeat", request)
         await until(lambda: request.callers)
         async with asyncio.timeout(PATIENCE), crash_at(shop.coordinator, "decide:after"):
             await shop.sell()
@@ -128,10 +128,10 @@ async def test_crash_stops_all_transactions() -> None:
         async with coordinator.transaction():
             await stock.put("crashes", 1)
             await inside.wait()
-            await until(lambda: coordinator.engine().limiter._queue)
+            await until(lambda: coordinator._require_engine().limiter._queue)
 
     async with coordinator:
-        coordinator.engine().limiter.max_slots = 2
+        coordinator._require_engine().limiter.max_slots = 2
         async with crash_at(coordinator, "one-phase:before") as crash:
             tasks = [asyncio.create_task(body()) for body in (works, crashes, waits)]
             await until(lambda: crash.happened)
@@ -222,7 +222,7 @@ async def test_crashed_engine_writes_no_completion_heartbeat_or_horizon(
 ) -> None:
     """A job can run again between the crash and its cancellation."""
     async with shop.coordinator:
-        engine = shop.coordinator.engine()
+        engine = shop.coordinator._require_engine()
         target, job = {
             "finish": (engine.log, engine.completions.flush),
             "send_heartbeat": (engine.members, engine._send_heartbeat),

@@ -71,7 +71,7 @@ class DescribedService:
         is_closed = viewer.is_closed
         if is_closed:
             await viewer.open(sweep=False)
-        snapshot, log = await take_snapshot(viewer), viewer.engine().log
+        snapshot, log = await take_snapshot(viewer), viewer._require_engine().log
         views = iter_all_views(log, snapshot, backwards=False, payloads=viewer.payloads)
         descriptions = [view.description async for view in views]
         if is_closed:
@@ -139,7 +139,7 @@ async def test_stalled_catalog_write_neither_blocks_the_commit_nor_outlives_a_cr
         await asyncio.Event().wait()
 
     async with shop.coordinator, crash_at(shop.coordinator, "commit:before"):
-        shop.coordinator.engine().names._exchange = stall
+        shop.coordinator._require_engine().names._exchange = stall
         await shop.sell(17)
     assert [writer.cancelled() for writer in writers] == [True]
 
@@ -343,7 +343,9 @@ async def test_dashboard_shows_names_as_text_and_hides_messages_from_readers(tmp
         await shop.sell(17)
     await shop.operator.open(sweep=False)
     ((xid, _),) = shop.stock.store.prepared.values()
-    await shop.operator.engine().log.report(Incident(str(xid), "stock", None, "forgotten", 1))
+    await shop.operator._require_engine().log.report(
+        Incident(str(xid), "stock", None, "forgotten", 1)
+    )
     server = ServerHarness(tmp_path, shop.operator, per_second=1e6)
     await server.poll()
     reader, browser = server.client(server.token(Role.READER)), await server.browser(Role.OPERATOR)
@@ -367,7 +369,7 @@ async def test_catalog_is_bounded_and_branch_ids_stay_unique(monkeypatch):
         for number in range(100):
             async with shop.coordinator.transaction(name=f"order {number}"):
                 await shop.write()
-        metadata = await shop.coordinator.engine().log.read_metadata()
+        metadata = await shop.coordinator._require_engine().log.read_metadata()
     (catalog,) = (value for name, value in metadata.items() if name != retention.METADATA_NAME)
     assert len(catalog) <= 500 and "order 49" in catalog and "order 50" not in catalog
     assert len(shop.stock.store.ended.keys() | shop.ledger.store.ended.keys()) == 200

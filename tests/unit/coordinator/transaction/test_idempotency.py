@@ -54,7 +54,7 @@ async def test_duplicate_call_gets_id_and_outcome(shop: Coordinator, stock: Memo
 async def test_concurrent_callers_share_one_log_query(
     shop: Coordinator, stock: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    engine, attempts, go = shop.engine(), [], asyncio.Event()
+    engine, attempts, go = shop._require_engine(), [], asyncio.Event()
     name_attempt = engine.log.name_attempt
 
     async def counted(
@@ -177,7 +177,7 @@ async def test_key_is_free_after_its_registration_lost_the_response(
 
 
 def engine_of(shop: Coordinator) -> TransactionEngine:
-    return shop.engine()
+    return shop._require_engine()
 
 
 async def test_attempt_of_vanished_owner_is_aborted_after_its_deadline(
@@ -226,7 +226,7 @@ async def test_recovery_purges_only_keys_older_than_key_retention(
     settings = Settings(key_retention=7_200)
     shop = Coordinator("memory:", cluster="shop", participants=[stock], settings=settings)
     async with shop:
-        engine, cutoffs = shop.engine(), []
+        engine, cutoffs = shop._require_engine(), []
         forget = engine.log.forget_keys
         now_ms = (
             engine.ids.clock.expiry_ms() - 3_600_000

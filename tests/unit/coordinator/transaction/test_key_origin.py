@@ -46,7 +46,7 @@ async def start():
         options = {} if service.endswith(".py") else {"service": service}
         coordinator = Coordinator(log, cluster="shop", participants=participants, **options)
         await stack.enter_async_context(coordinator)
-        coordinator.engine().names.service = service
+        coordinator._require_engine().names.service = service
         return coordinator
 
     async with AsyncExitStack() as stack:
@@ -74,7 +74,7 @@ async def commit(coordinator: Coordinator, handle=run_block, *, has_origin: bool
         if not has_origin:
             patch.setattr(contents, "build_origin", lambda *_: None)
         await handle(coordinator)
-    await coordinator.engine().completions.flush()
+    await coordinator._require_engine().completions.flush()
 
 
 OTHER_SERVICES = [
@@ -140,10 +140,10 @@ async def test_origin_outlasts_record(start, monkeypatch, has_origin, error):
     billing = await start("billing db=a")
     shipping = await start("shipping db=b")
     await commit(billing, has_origin=has_origin)
-    log = billing.engine().log
+    log = billing._require_engine().log
     holder = (await log.read_key(Claim(KEY_SPACE, "event-1"))).holder
     # A horizon this recent would otherwise be taken for a wrong clock.
-    monkeypatch.setattr(shipping.engine().ids, "_check_clock", lambda transaction: None)
+    monkeypatch.setattr(shipping._require_engine().ids, "_check_clock", lambda transaction: None)
     await log.raise_horizon(id_floor(id_time_ms(holder) + 1))
     assert await log.forget(10) == 1
     with pytest.raises(error):
@@ -153,7 +153,7 @@ async def test_origin_outlasts_record(start, monkeypatch, has_origin, error):
 async def test_key_is_repeat_in_restored_copy_of_database(start):
     original = await start("main.py db=a")
     await commit(original)
-    log = original.engine().log
+    log = original._require_engine().log
     for old, new in "ab", "bc":
         entry = await read_entry(log, "db")
         entry.change_identity(f"database:{old}", f"database:{new}")  # as `log restored` does
@@ -185,7 +185,7 @@ async def test_batch_key_of_relay_is_shared_by_services(start):
     billing = await start("billing db=a")
     async with billing.transaction(key=key):
         await write(billing)
-    assert not (await billing.engine().log.read_key(Claim(KEY_SPACE, key))).attachment
+    assert not (await billing._require_engine().log.read_key(Claim(KEY_SPACE, key))).attachment
     with pytest.raises(AlreadyDecided):
         async with (await start("shipping db=a")).transaction(key=key):
             pass
@@ -194,7 +194,7 @@ async def test_batch_key_of_relay_is_shared_by_services(start):
 async def test_repeat_is_retryable_while_participant_is_left_out(start):
     await commit(await start("web.py db=a"))
     worker = await start("worker.py cache=c")
-    worker.engine().leave_out(LeftOutParticipant(Memory("db"), "refused", True, False))
+    worker._require_engine().leave_out(LeftOutParticipant(Memory("db"), "refused", True, False))
     with pytest.raises(TransactionAborted, match="'db' is not open yet") as aborted:
         await run_block(worker)
     assert aborted.value.retryable
@@ -211,5 +211,5 @@ async def test_key_without_origin_needs_the_log(start, monkeypatch, hangs):
         raise LogUnavailable("no answer")
 
     with monkeypatch.context() as patch, pytest.raises(LogUnavailable):
-        patch.setattr(shipping.engine().log, "read", fail)
+        patch.setattr(shipping._require_engine().log, "read", fail)
         await run_block(shipping)

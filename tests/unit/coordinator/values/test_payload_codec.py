@@ -127,7 +127,9 @@ async def test_saga_forgotten_without_key_keeps_its_state_and_digest(tmp_path):
     await clinic.finish()
     async with Clinic(tmp_path).coordinator as keyless:
         assert (
-            await keyless.engine().log.forget_sagas(9, ended_before_ms=2**60, keep=build_tombstone)
+            await keyless._require_engine().log.forget_sagas(
+                9, ended_before_ms=2**60, keep=build_tombstone
+            )
             == 1
         )
     async with clinic.coordinator:

@@ -65,7 +65,7 @@ class Shop:
         """Start the service, whose transactions seem to have begun `age_ms` ago."""
         orders = await self.start("orders")
         prefix = id_floor(now_ms() - age_ms)[:-12]
-        orders.engine().ids.generate = lambda: prefix + secrets.token_hex(6)
+        orders._require_engine().ids.generate = lambda: prefix + secrets.token_hex(6)
         return orders
 
     async def start_daemon(self, *databases):
@@ -115,7 +115,7 @@ async def commit_half(orders, stock, *, writes=True):
     async with orders.transaction(timeout=2, name="checkout") as transaction:
         if writes:
             await orders.participants[0].put("order", 1)
-        callee = CalleeTransaction(stock.engine(), transaction.id, 2)
+        callee = CalleeTransaction(stock._require_engine(), transaction.id, 2)
         await database._put(callee, "apples", 1)
         enlist_votes(transaction, (await callee.vote(None)).branches, database)
         database.is_down = True
@@ -128,7 +128,7 @@ async def commit_half(orders, stock, *, writes=True):
 async def test_half_commit_is_reported_with_its_service(shop, databases, owner_alive, stock_alive):
     orders = await shop.start_orders()
     stock = await shop.start("stock")
-    owner = stock.engine().member  # of the first branch in the record
+    owner = stock._require_engine().member  # of the first branch in the record
     transaction = await commit_half(orders, stock)
     for service, is_alive in ((orders, owner_alive), (stock, stock_alive)):
         if not is_alive:
@@ -208,7 +208,7 @@ async def test_rollback_that_its_owner_cannot_finish_is_in_doubt(shop, is_record
         async with orders.transaction(timeout=2) as transaction:
             await database.put("order", 1)
             if is_recorded:
-                await orders.engine().log.propose(Proposal(transaction.id, ABORT))
+                await orders._require_engine().log.propose(Proposal(transaction.id, ABORT))
             database.is_down = True
             raise KeyError
     await asyncio.sleep(2)
@@ -220,7 +220,7 @@ async def test_rollback_that_its_owner_cannot_finish_is_in_doubt(shop, is_record
     assert (await shop.get(f"/transactions/{transaction.id}"))["phase"] == "rolling back"
 
     database.is_down = False
-    await until(lambda: not orders.engine().drivers)
+    await until(lambda: not orders._require_engine().drivers)
     await asyncio.sleep(2)
     assert await shop.list_alerts() == []
     shown = await shop.get(f"/transactions/{transaction.id}")
@@ -229,7 +229,7 @@ async def test_rollback_that_its_owner_cannot_finish_is_in_doubt(shop, is_record
 
 async def test_branch_of_an_unknown_resource_under_a_shared_name_is_not_gone(shop):
     """The members of earlier releases are missing from the directory."""
-    engine = (await shop.start_orders()).engine()
+    engine = (await shop.start_orders())._require_engine()
     await shop.start("stock")
     await shop.start_daemon("orders")
     xid = Xid(engine.identity.id, "d" * 16, engine.ids.generate(), secrets.token_hex(8))

@@ -108,7 +108,7 @@ class StuckOrderService:
 
     @property
     def journal(self):
-        return self.coordinator.engine().log
+        return self.coordinator._require_engine().log
 
     async def start(self):
         """Start the saga, and return its handle once an operation has failed or hangs."""
@@ -333,7 +333,10 @@ async def test_terminate_releases_locks_without_a_worker():
     operator = Coordinator(shop.log, cluster="shop", settings=QUICK)
     sagas = Sagas(operator)
     async with operator:
-        journal, request = operator.engine().log, Intervention("terminate", "ada", "a test")
+        journal, request = (
+            operator._require_engine().log,
+            Intervention("terminate", "ada", "a test"),
+        )
         preview = await apply_intervention(journal, "o", request, dry_run=True)
         assert preview.consequences[1:5] == (
             "These steps stay done and are not compensated: reserve.",
@@ -400,14 +403,14 @@ async def test_every_reachable_state_can_be_ended(is_damaged):
     operator = Coordinator("memory:", cluster="shop")
     sagas, ended = Sagas(operator), 0
     async with operator:
-        journal = operator.engine().log
+        journal = operator._require_engine().log
         for seed in range(30):
             world = World(Options(seed, dropped=("deletion",)))
             world.run()
             entries = world.entries(next(iter(world.checkers)))
             has_ended = isinstance(entries[-1].events[-1], SagaFinished)
             for length in range(len(entries) + (not has_ended)):
-                run = operator.engine().ids.generate()
+                run = operator._require_engine().ids.generate()
                 body = codec.encode_start(codec.SagaStartRecord(b"{}", ""), run=run)
                 await journal.start_saga(SagaStart(run, run, "plan", body))
                 for number, entry in enumerate(entries[:length]):

@@ -93,13 +93,13 @@ class RandomIncidents:
 
     def __init__(self, dashboard: DashboardHarness, seed: int) -> None:
         self.dashboard, self.random = dashboard, random.Random(seed)
-        self.members = dashboard.coordinator.engine().member, DEAD
+        self.members = dashboard.coordinator._require_engine().member, DEAD
 
     async def change(self) -> None:
         """Cause one random event."""
         stock, bins = self.dashboard.stock, self.dashboard.bins
         held = [*stock.prepared.values(), *bins.prepared.values()]
-        log, what = self.dashboard.coordinator.engine().log, self.random.randrange(8)
+        log, what = self.dashboard.coordinator._require_engine().log, self.random.randrange(8)
         if what < 3 or not held:
             where = self.random.choice(([stock], [bins], [stock, bins]))
             ago_ms = self.random.choice((0, 60_000))
@@ -164,7 +164,7 @@ async def test_idle_sample_counts_only_transactions_without_a_live_owner(tmp_pat
     coordinator, ours, samples = dashboard.coordinator, dashboard.server.context.poller, []
     await coordinator.open(sweep=False)
     monkeypatch.setattr(ours.history, "add", lambda _, in_doubt, *rest: samples.append(in_doubt))
-    dashboard.leave(dashboard.stock, member=coordinator.engine().member)
+    dashboard.leave(dashboard.stock, member=coordinator._require_engine().member)
     dashboard.leave(dashboard.stock)
     assert len((await coordinator.recover(dry_run=True)).in_doubt) == 2
     await ours._sample_counters()

@@ -225,7 +225,7 @@ async def test_overloaded_connection_pool_keeps_committing(deployment):
     await deployment.offer(4, 15, attempts=3)
     assert deployment.measure_share(10, 15) >= 0.8
     assert statistics.median(deployment.rejections) <= 0.2 * TIMEOUT
-    assert deployment.caller.engine().limiter.rejected >= len(deployment.rejections)
+    assert deployment.caller._require_engine().limiter.rejected >= len(deployment.rejections)
 
 
 async def test_burst_that_fits_its_timeout_commits(deployment):

@@ -84,7 +84,7 @@ def test_heartbeat_of_a_large_service_stays_below_the_toast_threshold():
 async def test_worker_publishes_its_functions_and_the_runs_that_it_cannot_continue():
     shop = Shop()
     async with shop.coordinator:
-        engine = shop.coordinator.engine()
+        engine = shop.coordinator._require_engine()
         damaged = SagaStart("a", id_floor(10), shop.place_order.name, b"damaged")
         await engine.log.start_saga(damaged)
         await asyncio.sleep(60)

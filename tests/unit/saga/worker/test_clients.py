@@ -96,7 +96,7 @@ async def test_cancellation_ends_queued_saga_without_worker(cluster, has_event, 
 async def test_cancellation_races_with_claim(cluster, monkeypatch, claim_wins):
     client = await cluster.add(run=False)
     worker = await cluster.add()
-    loser = (client if claim_wins else worker).engine().journal
+    loser = (client if claim_wins else worker)._runtime.engine().journal
     append = loser.append
 
     async def append_late(run, number, *args, **options):

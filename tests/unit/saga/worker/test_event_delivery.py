@@ -206,7 +206,7 @@ async def test_transaction_of_another_coordinator_is_refused(tally: Tally) -> No
 
 
 async def test_transaction_of_a_calling_service_is_refused(tally: Tally) -> None:
-    engine = tally.coordinator.engine()
+    engine = tally.coordinator._require_engine()
     call = CalleeTransaction(engine, engine.ids.generate(), 10)
     token = enter_blocking(call)
     with pytest.raises(ConfigurationError, match="service that began the transaction"):
@@ -290,6 +290,6 @@ async def test_other_service_delivers_after_a_crash(codec, other_codec) -> None:
 
     async with other:
         assert len(await sagas.list(function="syncpoint:send")) == 1
-        await until(lambda: other.engine().stats.sagas.committed_events["delivered"])
+        await until(lambda: other._require_engine().stats.sagas.committed_events["delivered"])
     async with tally.coordinator:
         assert await tally.finish("t") == [1]

@@ -69,7 +69,7 @@ async def test_failed_saga_releases_lock() -> None:
     async with coordinator:
         with pytest.raises(SagaCompensated, match="out of stock"):
             await run(0.0, True)  # type: ignore[misc]
-        log = coordinator.engine().log
+        log = coordinator._require_engine().log
         (held,) = (await log.attempts("lock", "", 10)).values()
         assert held.timeout_ms == PERMANENT_TIMEOUT_MS and len(seen) == 2
         assert await release_ended_saga_locks(log)
@@ -90,7 +90,7 @@ async def test_saga_lock_timeout_names_holder() -> None:
 
 async def test_repeated_acquisition_by_same_saga_is_idempotent() -> None:
     async with Coordinator("memory:", cluster="a") as coordinator:
-        engine = coordinator.engine()
+        engine = coordinator._require_engine()
         holder = acquire.run_to_holder(RunId(engine.ids.generate()))
         tickets = set()
         for _ in range(2):

@@ -220,7 +220,7 @@ async def test_drained_worker_retakes_its_own_saga(shop, monkeypatch):
 async def test_retake_leaves_the_saga_to_a_new_live_owner(shop):
     may_park = await shop.hold_park(shop.order)
     await shop.request("cancel")
-    peer = shop.web.engine().member
+    peer = shop.web._require_engine().member
     await intervene(shop.journal, "order", lambda _: InterventionResult("", OwnerChanged(peer)))
     may_park.set()
     await asyncio.sleep(PATIENCE)

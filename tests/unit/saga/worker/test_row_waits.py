@@ -160,7 +160,7 @@ class Shop:
         self.store.may_commit.set()
 
     async def read_events(self, saga: str, kind: type) -> list:
-        log = self.coordinator.engine().log
+        log = self.coordinator._require_engine().log
         entries = await read_entries(log, (await log.find_saga(saga)).start.run)
         return [event for entry in entries for event in entry.events if isinstance(event, kind)]
 
@@ -329,7 +329,7 @@ async def test_waiters_share_one_poll_and_delay_no_other_saga(shop: Shop, count:
         for _ in range(count):
             await shop.reader.enqueue()
     await shop.run_unrelated()
-    log = shop.coordinator.engine().log
+    log = shop.coordinator._require_engine().log
     with patch.object(log, "read", wraps=log.read) as read:
         await shop.end_outage(5)
     assert 0 < read.call_count < 20
@@ -343,7 +343,7 @@ async def test_start_names_only_a_commit_with_a_prepared_branch(shop: Shop, writ
     async with shop.coordinator.transaction() as transaction:
         await (shop.stock.put("row", "new") if writes else shop.stock.get("row"))
         handle = await shop.reader.enqueue()
-    start = (await shop.coordinator.engine().log.find_saga(handle.id)).start
+    start = (await shop.coordinator._require_engine().log.find_saga(handle.id)).start
     after = codec.decode_start(start.body, run=start.run).after
     assert after == (transaction.id if writes else None)
 

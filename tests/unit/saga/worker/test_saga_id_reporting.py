@@ -33,7 +33,7 @@ async def test_lock_and_log_records_name_the_saga(caplog):
         await charge()
 
     async with coordinator:
-        engine = coordinator.engine()
+        engine = coordinator._require_engine()
         handle = await order.with_id("order-%s").start()
         await is_locked.wait()
         run = (await engine.log.find_saga("order-%s")).start.run

@@ -28,7 +28,7 @@ async def shop() -> AsyncIterator[Shop]:
 
 
 def get_journal(shop: Shop) -> Journal:
-    return shop.coordinator.engine().log
+    return shop.coordinator._require_engine().log
 
 
 async def test_start_is_retried_after_lost_response(shop: Shop) -> None:
@@ -90,7 +90,7 @@ class Burst:
         self.echo = echo
 
     async def run(self, size: int) -> list[object]:
-        journal, turn = self.coordinator.engine().log, asyncio.Lock()
+        journal, turn = self.coordinator._require_engine().log, asyncio.Lock()
         start = journal.start_saga
 
         async def slow(*args: object, **options: object) -> object:

@@ -220,7 +220,7 @@ async def test_operator_resumes_an_unloaded_compensation(launch, calls):
 
 async def test_unloaded_sagas_are_counted_and_are_not_reported_as_abandoned(launch):
     process = await launch()
-    stats = process.coordinator.engine().stats.sagas
+    stats = process.coordinator._require_engine().stats.sagas
     stats.is_exported = True
     napping, stuck = await process.nap.start(1e6), await process.trip.start()
     await asyncio.sleep(10)

@@ -129,7 +129,7 @@ class Process:
 
     @property
     def victims(self) -> int:
-        return self.coordinator.engine().stats.deadlocks
+        return self.coordinator._require_engine().stats.deadlocks
 
 
 class Cluster(AsyncExitStack):
@@ -171,7 +171,7 @@ async def test_youngest_is_aborted(cluster: Cluster, processes: int, seconds: fl
     assert "young waits in a at `UPDATE a1`; old waits in b at `UPDATE b1`" in str(young)
     assert sum(member.victims for member in members) == 1
     await asyncio.sleep(1)
-    assert not await members[0].coordinator.engine().members.read_waits()
+    assert not await members[0].coordinator._require_engine().members.read_waits()
 
 
 async def test_each_of_several_cycles_has_one_victim(cluster: Cluster) -> None:
@@ -399,7 +399,7 @@ async def test_record_holds_the_cycle_where_earlier_releases_ignore_it(cluster: 
     _, young = await run_opposite(process, process)
 
     async def read_record() -> Any:
-        return (await process.coordinator.engine().log.read(young.transaction_id)).record
+        return (await process.coordinator._require_engine().log.read(young.transaction_id)).record
 
     stored = (await until(read_record)).description
     abort = decode_description(stored).abort

@@ -31,7 +31,7 @@ class CountingMemory(Memory):
 
 def elect(coordinator: Coordinator, *parts: str) -> None:
     """Let a member hold only the duties whose names contain one of `parts`."""
-    coordinator.engine().duties.holds = lambda name: any(part in name for part in parts)
+    coordinator._require_engine().duties.holds = lambda name: any(part in name for part in parts)
 
 
 def create_member(log: str, stores: list[MemoryStore], **settings: float):
@@ -44,7 +44,7 @@ def create_member(log: str, stores: list[MemoryStore], **settings: float):
 
 
 async def list_records(coordinator: Coordinator):
-    log = coordinator.engine().log
+    log = coordinator._require_engine().log
     return [record async for record in scan_all_records(log, unfinished_only=False)]
 
 
@@ -54,7 +54,7 @@ async def test_member_lists_only_the_resource_that_it_is_elected_for() -> None:
     async with member:
         elect(member, stores[0].identity)
         await until(lambda: a.listings > 10)
-        assert (b.listings, member.engine().swept) == (0, ("a",))
+        assert (b.listings, member._require_engine().swept) == (0, ("a",))
 
 
 async def test_unelected_member_lists_participants_only_after_a_transaction(monkeypatch) -> None:
@@ -75,7 +75,7 @@ async def test_unelected_member_lists_participants_only_after_a_transaction(monk
 async def test_closing_member_gives_up_its_sweeps_before_it_waits_for_transactions() -> None:
     member, a, _ = create_member("memory:elected closing", [MemoryStore(), MemoryStore()])
     async with member:
-        engine, heartbeats = member.engine(), []
+        engine, heartbeats = member._require_engine(), []
         await until(lambda: a.listings)
 
         async def drain() -> None:
@@ -91,7 +91,9 @@ async def test_daemon_has_duties_for_which_no_other_member_stands() -> None:
     async with other, daemon:
         daemon._recovery.always_sweeps = True
         await until(lambda: a.listings > 2)
-        assert daemon.engine().duties.offered.isdisjoint(other.engine().duties.offered)
+        assert daemon._require_engine().duties.offered.isdisjoint(
+            other._require_engine().duties.offered
+        )
 
 
 async def test_sweepers_of_one_participant_each_finish_a_transaction_over_both() -> None:
@@ -133,7 +135,7 @@ async def test_idle_sweeper_raises_the_horizon_to_the_ids_of_others(monkeypatch)
 
     def record_bound(*, newest_seen, **_):
         bounds.append(newest_seen)
-        return sweeper.engine().ids.horizon
+        return sweeper._require_engine().ids.horizon
 
     monkeypatch.setattr(
         "syncpoint.coordinator.engine.recovery.housekeeping.horizon_candidate", record_bound
@@ -141,7 +143,7 @@ async def test_idle_sweeper_raises_the_horizon_to_the_ids_of_others(monkeypatch)
     async with sweeper, worker:
         elect(sweeper, "sweep")
         elect(worker)
-        transaction = worker.engine().ids.generate()
+        transaction = worker._require_engine().ids.generate()
         await until(lambda: transaction in bounds)
 
 
@@ -201,7 +203,7 @@ async def test_purges_are_rarer_while_no_transaction_begins(settings, is_working
     async with member:
         for _ in range(70):
             await asyncio.sleep(1)
-            times.add((await member.engine().log.resources())[0].swept_ms)
+            times.add((await member._require_engine().log.resources())[0].swept_ms)
             if is_working:
                 async with member.transaction():
                     await a.put("key", 1)
@@ -218,7 +220,7 @@ async def test_heartbeats_keep_their_full_interval_during_a_transaction(monkeypa
         await asyncio.sleep(0.1)
 
     async with member:
-        monkeypatch.setattr(member.engine().members, "send_heartbeat", send_slowly)
+        monkeypatch.setattr(member._require_engine().members, "send_heartbeat", send_slowly)
         await asyncio.sleep(3)
         assert times[-1] - times[-2] == pytest.approx(0.5)
         async with member.transaction():

@@ -191,6 +191,6 @@ async def test_duplicate_resource_is_rejected_even_when_opened_late(
     await coordinator.open(tolerate_unreachable=True)
     try:
         await until(lambda: "are one resource" in coordinator.unreachable["second"])
-        assert set(coordinator.engine().participants) == {"first"}
+        assert set(coordinator._require_engine().participants) == {"first"}
     finally:
         await coordinator.close()

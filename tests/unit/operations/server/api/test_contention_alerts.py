@@ -63,7 +63,7 @@ def read_metric(place, name):
 
 
 async def test_outage_is_reported_until_it_ends(place):
-    slots = place.coordinator.engine().limiter.limit
+    slots = place.coordinator._require_engine().limiter.limit
     running = asyncio.gather(*(work(place, 11) for _ in range(slots)), work(place))
     assert await alerts_after(place, 4) == []
     assert await alerts_after(place, 2) == ["saturated"]
@@ -86,10 +86,10 @@ async def test_queue_that_moves_is_healthy_beside_long_transactions(place):
             await work(place, 1)
 
     slow = [work(place, 11) for _ in range(3)]
-    clients = 3 * place.coordinator.engine().limiter.limit
+    clients = 3 * place.coordinator._require_engine().limiter.limit
     running = asyncio.gather(*slow, *(client() for _ in range(clients)))
     assert await alerts_after(place, 10.5) == []
-    assert place.coordinator.engine().limiter.waiting
+    assert place.coordinator._require_engine().limiter.waiting
     await running
 
 
@@ -144,7 +144,7 @@ async def test_stalled_transactions_of_all_processes_are_summed(place):
 
 @pytest.mark.parametrize(("is_daemon", "expected"), [(False, ["member failing"]), (True, [])])
 async def test_lasting_problem_of_service_is_reported_until_it_ends(place, is_daemon, expected):
-    engine = place.coordinator.engine()
+    engine = place.coordinator._require_engine()
     engine.reporter.is_daemon = is_daemon
     engine.duties.note_problem("stock cannot be reached")
     assert await alerts_after(place, 6) == []

@@ -63,7 +63,7 @@ async def test_running_saga_continues_while_new_ones_are_rejected() -> None:
         shop.held["reserve"] = asyncio.Event()
         handle = await shop.place_order.start(Order("ada"))
         await until(lambda: shop.did)
-        engine = shop.coordinator.engine()
+        engine = shop.coordinator._require_engine()
         engine.cluster.drain_state.issued_orders[engine.member] = DRAIN
         await until(lambda: shop.coordinator.is_drained)
         with pytest.raises(TransactionAborted, match=r"ann has drained .*a new release") as raised:
@@ -89,7 +89,7 @@ async def test_member_is_drained_and_resumed_from_dashboard(
 ) -> None:
     monkeypatch.setattr(members, "CONFIRM_TIMEOUT", 100)
     await place.look()
-    member = place.coordinator.engine().member
+    member = place.coordinator._require_engine().member
     browser = await place.server.browser(Role.OPERATOR)
     assert f'href="/members/{member}"' in (await browser.get("/members")).text
     for action, message, drained in (
@@ -114,7 +114,7 @@ async def test_release_is_shown_in_api_pages_and_metrics(place: DashboardHarness
     release = __version__
     await place.look()
     browser = await place.server.browser(Role.READER)
-    path = f"/members/{place.coordinator.engine().member}"
+    path = f"/members/{place.coordinator._require_engine().member}"
     assert (await place.get(path)).json()["release"] == release
     assert f'"Release">{release}<' in (await browser.get("/members")).text
     assert f"<dd>{release}</dd>" in (await browser.get(path)).text
@@ -129,7 +129,7 @@ async def test_release_is_shown_in_api_pages_and_metrics(place: DashboardHarness
 
 
 async def test_daemon_and_unknown_member_cannot_be_drained(place: DashboardHarness) -> None:
-    engine = place.coordinator.engine()
+    engine = place.coordinator._require_engine()
     body = {"reason": "a new release", "version": "0", "dry_run": False}
     response = await place.post(f"/members/{ELSEWHERE}/drain", body)
     assert response.status_code == 404

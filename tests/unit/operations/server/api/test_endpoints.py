@@ -66,7 +66,9 @@ async def test_pagination_lists_each_transaction_once_under_churn(place: Dashboa
 async def test_finished_transactions_are_listed_by_outcome_newest_first(
     place: DashboardHarness,
 ) -> None:
-    log = place.coordinator.engine().log  # a new log rejects transactions older than itself
+    log = (
+        place.coordinator._require_engine().log
+    )  # a new log rejects transactions older than itself
     committed = []
     for number in range(30):
         participant = place.bins if number % 3 else place.stock
@@ -97,7 +99,7 @@ async def test_finished_transactions_are_listed_by_outcome_newest_first(
 
 
 async def test_abort_requires_reason_and_current_version(place: DashboardHarness) -> None:
-    here = place.coordinator.engine().member
+    here = place.coordinator._require_engine().member
     transaction = place.leave(place.stock, place.bins, member=here)
     resolve, version = f"/transactions/{transaction}/resolve", await place.version(transaction)
     body = {"verb": "abort", "reason": "it hangs", "version": version}
@@ -160,7 +162,7 @@ async def test_bulk_retry_matches_its_preview(place: DashboardHarness) -> None:
 async def test_bulk_action_scans_as_often_for_many_transactions_as_for_one(
     place: DashboardHarness, monkeypatch: pytest.MonkeyPatch, verb: str
 ) -> None:
-    log, scan, scans = place.coordinator.engine().log, place.stock.recover, []
+    log, scan, scans = place.coordinator._require_engine().log, place.stock.recover, []
 
     def count_scan(*arguments: Any) -> Any:
         scans[-1] += 1
@@ -187,7 +189,7 @@ async def test_bulk_action_scans_as_often_for_many_transactions_as_for_one(
 async def test_bulk_action_lists_transactions_under_their_common_reason(
     place: DashboardHarness,
 ) -> None:
-    here = place.coordinator.engine().member
+    here = place.coordinator._require_engine().member
     running = {place.leave(place.stock, ago_ms=5_000, member=here) for _ in range(3)}
     await place.look()
     skipped = (await place.post("/transactions/retry", {"reason": "stuck"})).json()["skipped"]
@@ -206,7 +208,7 @@ async def test_incidents_are_grouped_by_kind_and_participant(place: DashboardHar
     for at_ms, participant in enumerate([place.stock] * 3 + [place.bins], now_ms()):
         place.leave(participant)
         gid = participant.prepared.popitem()[0]
-        await place.coordinator.engine().log.report(
+        await place.coordinator._require_engine().log.report(
             Incident(gid, participant.name, kind, gid, at_ms)
         )
     await place.look()
@@ -229,7 +231,7 @@ async def test_heuristic_outcome_is_reported_and_acknowledged(place: DashboardHa
     gid = place.stock.prepared.popitem()[0]
     kind = BranchOutcomeKind.HEURISTIC_ROLLBACK
     incident = Incident(gid, "stock", kind, "somebody typed ROLLBACK PREPARED", now_ms())
-    await place.coordinator.engine().log.report(incident)
+    await place.coordinator._require_engine().log.report(incident)
     await place.look()
     (need,) = (await place.get("/needs")).json()["needs"]
     assert (need["kind"], need["subject"], need["where"]) == (kind, transaction, "stock")

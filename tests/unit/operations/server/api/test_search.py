@@ -34,7 +34,11 @@ async def server(tmp_path):
     )
     await harness.coordinator.open(sweep=False)
     harness.context.health.unready_reason = ""
-    harness.log, harness.stock, harness.bins = harness.coordinator.engine().log, stock, bins
+    harness.log, harness.stock, harness.bins = (
+        harness.coordinator._require_engine().log,
+        stock,
+        bins,
+    )
     kinds = {"order-1": "parked", "order-10": "parked", "order-2": "completed", "<b>/?": "running"}
     harness.sagas = [
         StoredSaga(id, now_ms() - 9000 + number, kind, "refund" if number == 1 else "place")
@@ -48,7 +52,7 @@ async def server(tmp_path):
 
 async def test_search_finds_every_kind_of_id(server):
     coordinator, client = server.coordinator, server.client(server.token(Role.READER))
-    engine = coordinator.engine()
+    engine = coordinator._require_engine()
     async with coordinator.transaction(key="pay 7", labels={"customer": "ada"}) as txn:
         await server.stock.put("a", 1)
         await server.bins.put("a", 1)
@@ -84,7 +88,7 @@ async def test_search_finds_every_kind_of_id(server):
 
 @pytest.mark.parametrize("ending", ["00", "7a", "ff"])
 async def test_search_finds_run_by_prefix_whatever_its_last_digits(server, ending):
-    start = server.coordinator.engine().ids.generate()[:-3]
+    start = server.coordinator._require_engine().ids.generate()[:-3]
     run = f"{start}5{ending}"
     for saga, id in {"before": f"{start}4ff", "wanted": run, "after": f"{start}600"}.items():
         await server.log.start_saga(SagaStart(saga, id, "place"))
@@ -125,7 +129,7 @@ async def test_search_finds_transaction_by_trace_id(server):
         async with server.coordinator.transaction() as txn:
             await server.stock.put("a", 1)
             await server.bins.put("a", 1)
-    await server.coordinator.engine().completions.flush()
+    await server.coordinator._require_engine().completions.flush()
     client, trace = server.client(server.token(Role.READER)), span.get_span_context().trace_id
     for typed in (f"{trace:032x}", f'"{trace:032X}",', f"00-{trace:032x}-{1:016x}-01"):
         matches = (await client.get("/api/v1/search", params={"q": typed})).json()["matches"]

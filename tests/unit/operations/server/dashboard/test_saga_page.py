@@ -53,7 +53,7 @@ CHARGE = started("charge", pivot=True, attempts=0)
 class Viewer:
     def __init__(self, directory, coordinator):
         self.server = ServerHarness(directory, coordinator, per_second=1e6)
-        self.log = coordinator.engine().log
+        self.log = coordinator._require_engine().log
 
     async def page(self, path, role=Role.OPERATOR):
         response = await (await self.server.browser(role)).get(f"/sagas/{path}")
@@ -202,7 +202,10 @@ def test_wait_for_commit_is_on_page_and_in_show(tmp_path, capsys, failures):
 
     async def fetch():
         async with Coordinator(f"sqlite:///{tmp_path}/log.db", cluster="shop") as coordinator:
-            viewer, owner = Viewer(tmp_path, coordinator), OwnerChanged(coordinator.engine().member)
+            viewer, owner = (
+                Viewer(tmp_path, coordinator),
+                OwnerChanged(coordinator._require_engine().member),
+            )
             events = [owner, CHARGE, *[failed()] * failures, LimitAwaited(CHARGE.step, commit)]
             await write_journal(viewer.log, "s", now_ms() - 1_000, [(0, events)])
             return text(await viewer.page("s"))
@@ -221,7 +224,10 @@ def test_wait_for_commit_is_on_page_and_in_show(tmp_path, capsys, failures):
 def test_wait_for_limit_is_on_page_and_in_show(tmp_path, capsys, failures):
     async def fetch():
         async with Coordinator(f"sqlite:///{tmp_path}/log.db", cluster="shop") as coordinator:
-            viewer, owner = Viewer(tmp_path, coordinator), OwnerChanged(coordinator.engine().member)
+            viewer, owner = (
+                Viewer(tmp_path, coordinator),
+                OwnerChanged(coordinator._require_engine().member),
+            )
             events = [owner, CHARGE, *[failed()] * failures, LimitAwaited(CHARGE.step, "payments")]
             await write_journal(viewer.log, "s", now_ms() - 1_000, [(0, events)])
             return text(await viewer.page("s"))

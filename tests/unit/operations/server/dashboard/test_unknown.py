@@ -72,7 +72,7 @@ async def test_unreachable_participant_may_hold_a_missing_or_aborted_transaction
     await disconnect(dashboard)
     missing = await dashboard.get(f"/transactions/{id_floor(now_ms())}")
     assert "bins, stock could not be checked" in missing.json()["detail"]
-    engine = dashboard.coordinator.engine()
+    engine = dashboard.coordinator._require_engine()
     aborted = engine.ids.generate()
     await engine.log.propose(Proposal(aborted, Decision(Verdict.ABORT, ())))
     text = (await dashboard.get(f"/transactions/{aborted}")).json()["next"]["text"]

@@ -200,7 +200,7 @@ async def test_refusal_is_the_callers_class_and_raises_no_alert(deploy, caplog):
         assert (refusal.sku, refusal.restock_days) == ("cannot reserve", 7)
     assert not list_warnings(caplog)
     for service in (orders, stock):
-        totals = service.coordinator.engine().stats.sagas.totals
+        totals = service.coordinator._require_engine().stats.sagas.totals
         assert not (totals.undone or totals.undeclared or totals.failures)
 
 
@@ -408,7 +408,7 @@ async def test_operator_who_ends_a_queued_child_wakes_its_parent(deploy, action)
     handle = await orders.order.enqueue("chair")
     await orders.until_unloaded()
     [child] = await orders.sagas.list(service="stock")
-    log = orders.coordinator.engine().log
+    log = orders.coordinator._require_engine().log
     await apply_intervention(log, child.id, Intervention(action, "ada", "stuck"))
     with pytest.raises(TransactionError, match="stuck"):
         await asyncio.wait_for(handle.result(), 10)
@@ -420,7 +420,7 @@ async def test_operator_supplies_the_result_of_a_call_whose_child_still_runs(dep
     handle = await orders.order.enqueue("chair")
     await orders.until_unloaded()
     mark = Intervention("succeed", "ada", "by hand", result={"number": 9})
-    await apply_intervention(orders.coordinator.engine().log, "order", mark)
+    await apply_intervention(orders.coordinator._require_engine().log, "order", mark)
     await until(lambda: orders.sagas.list(function="ship"))
     stock = await deploy(Stock)
     assert await handle.result() == "Reservation(number=9, shelf='unknown')"

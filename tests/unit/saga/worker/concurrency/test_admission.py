@@ -238,7 +238,7 @@ async def test_wait_for_transaction_slot_is_outside_timeout() -> None:
 
     async with coordinator:
         await asyncio.gather(*(sale() for _ in range(6)))
-        assert coordinator.engine().limiter.in_use == 0
+        assert coordinator._require_engine().limiter.in_use == 0
 
 
 async def test_steps_that_use_no_database_do_not_keep_their_slots() -> None:

@@ -84,7 +84,7 @@ class Process:
         return timeline
 
     def count_requests(self, monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
-        log, counts = self.coordinator.engine().log, Counter[str]()
+        log, counts = self.coordinator._require_engine().log, Counter[str]()
 
         def wrap(name: str) -> None:
             request = getattr(log, name)
@@ -122,7 +122,7 @@ async def test_limit_admits_in_order_and_wait_is_outside_timeout(open_process, s
     process = await open_process({"timeout": 2}, concurrency=2)
     await finish(await process.start_many("a", 10, 1.0))
     assert (service.calls, service.peak) == ([f"a{number}" for number in range(10)], 2)
-    stats = process.coordinator.engine().stats.sagas.limits["payments"]
+    stats = process.coordinator._require_engine().stats.sagas.limits["payments"]
     assert (stats.running, stats.waiting, sum(stats.waits.counts)) == (0, 0, 10)
 
 
@@ -207,7 +207,7 @@ def cut_off(process: Process, monkeypatch: pytest.MonkeyPatch) -> None:
     async def fail(*args: object) -> None:
         raise LogUnavailable("no response")
 
-    monkeypatch.setattr(process.coordinator.engine().log, "name_attempt", fail)
+    monkeypatch.setattr(process.coordinator._require_engine().log, "name_attempt", fail)
 
 
 async def test_silent_process_stops_admitting_before_it_loses_share(
@@ -339,11 +339,13 @@ async def test_rate_admits_no_burst_while_threads_are_busy(monkeypatch) -> None:
 
     async with coordinator:
         handles = [await order.start() for _ in range(5)]
-        stats = coordinator.engine().stats.sagas.limits["payments"]
+        stats = coordinator._require_engine().stats.sagas.limits["payments"]
         await until(lambda: stats.running)
         await asyncio.sleep(2)
         counts = stats.running, stats.waiting
         is_free.set()
         await finish(handles)
         assert counts == (1, 4)
-        assert not any(step.heartbeats for step in coordinator.engine().stats.sagas.steps.values())
+        assert not any(
+            step.heartbeats for step in coordinator._require_engine().stats.sagas.steps.values()
+        )

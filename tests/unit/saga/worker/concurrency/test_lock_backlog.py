@@ -36,13 +36,15 @@ class LockingService:
         self.post = post
 
     async def wait_for_waiters(self, count: int) -> None:
-        await until(lambda: len(self.coordinator.engine().reporter.awaited_locks) == count)
+        await until(lambda: len(self.coordinator._require_engine().reporter.awaited_locks) == count)
 
 
 async def count_requests_per_job(jobs: int) -> float:
     bank = LockingService()
     async with bank.coordinator:
-        calls = count_calls(bank.coordinator.engine().log, "read_key", "name_attempt", "sagas")
+        calls = count_calls(
+            bank.coordinator._require_engine().log, "read_key", "name_attempt", "sagas"
+        )
         for _ in range(jobs):
             await bank.post.enqueue("a", 0.01)
         await until(lambda: len(bank.booked) == jobs, timeout=600)

@@ -109,7 +109,7 @@ class Process:
 
     @property
     def log(self):
-        return self.coordinator.engine().log
+        return self.coordinator._require_engine().log
 
     async def fill(self, first="", count=BACKLOG):
         return [await self.job.enqueue("ordinary", first) for _ in range(count)]
@@ -368,7 +368,9 @@ async def test_head_start_does_not_look_overdue(cluster, first, is_encoded):
     tracker = monitor.SagaMonitor()
     read = partial(monitor.read_status, read_timeline=partial(store.read_summary, worker.log))
     await tracker.track(monitor.iter_unfinished(worker.log), read, now_ms)
-    [work] = measure_sagas(tracker.statuses, [worker.coordinator.engine().member], now_ms, 60)
+    [work] = measure_sagas(
+        tracker.statuses, [worker.coordinator._require_engine().member], now_ms, 60
+    )
     assert work.count == 1 and work.oldest_seconds < 10
 
 

@@ -210,8 +210,8 @@ async def test_taken_over_saga_waits_for_thread(
     nap = define(before)
     async with first:
         await asyncio.to_thread(nap.with_id("nap").start, 21)
-        await until(lambda: before.engine().drivers)
-        [driver] = before.engine().drivers.values()
+        await until(lambda: before._runtime.engine().drivers)
+        [driver] = before._runtime.engine().drivers.values()
         await until(
             lambda: any(item.has_ended for item in driver.machine.journal_state.steps.values())
         )

@@ -255,7 +255,7 @@ async def test_release_is_not_a_crash(workers) -> None:
 
 async def test_saga_is_not_released_to_an_older_release(workers, monkeypatch) -> None:
     unfit, old = workers
-    engine = old.coordinator.engine()
+    engine = old.coordinator._require_engine()
     build = engine.cluster.build_heartbeat
     monkeypatch.setattr(
         engine.cluster, "build_heartbeat", lambda: replace(build(), unreachable=None)
@@ -270,7 +270,7 @@ async def test_worker_reports_its_problem_until_it_recovers(workers) -> None:
     unfit, healthy = workers
 
     async def list_problems() -> list[str]:
-        members = await healthy.coordinator.engine().cluster.read_members()
+        members = await healthy.coordinator._require_engine().cluster.read_members()
         return [problem for beat in members.values() for problem in beat.problems]
 
     unfit.ledger.fault = "password"

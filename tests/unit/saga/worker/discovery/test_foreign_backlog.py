@@ -45,7 +45,7 @@ def build_queued(number, function="export", service=EXPORTS):
 
 async def enqueue_backlog(shop):
     for number in range(50):
-        await shop.coordinator.engine().log.start_saga(build_queued(number))
+        await shop.coordinator._require_engine().log.start_saga(build_queued(number))
     await asyncio.sleep(5)
 
 
@@ -53,7 +53,7 @@ async def test_scan_reads_only_the_head_of_a_foreign_backlog_and_is_silent(monke
     shop = Shop()
     async with shop.coordinator:
         await enqueue_backlog(shop)
-        log = shop.coordinator.engine().log
+        log = shop.coordinator._require_engine().log
         list_runs = log.runnable_sagas
         listed = set()
 
@@ -72,7 +72,7 @@ async def test_scan_reads_only_the_head_of_a_foreign_backlog_and_is_silent(monke
 async def test_idle_worker_rereads_a_backlog_only_at_the_longest_delay(function, monkeypatch):
     shop = Shop("memory:", "shop")
     async with shop.coordinator:
-        log = shop.coordinator.engine().log
+        log = shop.coordinator._require_engine().log
         backlog = [build_queued(number, function) for number in range(5)]
         for start in backlog:
             await log.start_saga(start)
@@ -145,7 +145,7 @@ async def test_renamed_function_is_reported_once_it_leads_the_queue(caplog):
     async with shop.coordinator:
         await enqueue_backlog(shop)
         service = shop.sagas._registry.services.identity_for(shop.place_order)
-        await shop.coordinator.engine().log.start_saga(build_queued(-1, "former", service))
+        await shop.coordinator._require_engine().log.start_saga(build_queued(-1, "former", service))
         await asyncio.sleep(2 * ORPHAN_WARNING_DELAY)
     assert "no saga former" in caplog.text
     assert "no saga export" not in caplog.text
@@ -167,7 +167,7 @@ async def test_census_seldom_passes_over_a_slow_backlog(monkeypatch):
     shop = Shop()
     async with shop.coordinator:
         census = SagaCensusJob(shop.sagas._runtime.engine(), ["counted"])
-        log = shop.coordinator.engine().log
+        log = shop.coordinator._require_engine().log
         list_runs = log.runnable_sagas
         passes = []
 

@@ -204,7 +204,7 @@ async def test_fake_clock_skips_to_the_start_time():
 async def test_unelected_worker_claims_what_the_elected_cannot_read(monkeypatch):
     async with Cluster() as cluster:
         client, worker = await cluster.add(run=False), await cluster.add()
-        duties = worker.coordinator.engine().duties
+        duties = worker.coordinator._require_engine().duties
         monkeypatch.setattr(duties, "holds", lambda name: False)
         monkeypatch.setattr(duties, "is_called", lambda name: False)
         monkeypatch.setattr("syncpoint.coordinator.members.duties.TURN_SECONDS", 20.0)

@@ -22,7 +22,7 @@ async def test_scan_pause_excludes_wait_for_member_liveness(monkeypatch):
     async with owner.coordinator:
         await owner.place_order.start(Order("ada"))
         async with observer.coordinator:
-            members = observer.coordinator.engine().members
+            members = observer.coordinator._require_engine().members
             alive, scans = members.alive, []
 
             async def alive_after_heartbeat(**options):
@@ -37,7 +37,9 @@ async def test_scan_pause_excludes_wait_for_member_liveness(monkeypatch):
 
             with monkeypatch.context() as patch:
                 patch.setattr(members, "alive", alive_after_heartbeat)
-                patch.setattr(observer.coordinator.engine().duties.ticker, "wait", record_pause)
+                patch.setattr(
+                    observer.coordinator._require_engine().duties.ticker, "wait", record_pause
+                )
                 await until(lambda: len(scans) >= 3)
         owner.held["reserve"].set()
     assert scans[2] < LIVENESS_WAIT * polling.POLL_DELAY_FACTOR / 2

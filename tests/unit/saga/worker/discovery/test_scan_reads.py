@@ -16,7 +16,7 @@ async def test_scan_skips_journal_of_saga_that_ended_here_meanwhile(monkeypatch)
     shop.held["reserve"] = asyncio.Event()
     async with shop.coordinator:
         handle = await shop.place_order.start(Order("ada"))
-        engine, log = shop.sagas._runtime.engine(), shop.coordinator.engine().log
+        engine, log = shop.sagas._runtime.engine(), shop.coordinator._require_engine().log
         list_sagas, read_entries = log.runnable_sagas, log.entries
         scanning_task, scans, reads = asyncio.current_task(), [], []
 

@@ -34,8 +34,8 @@ async def test_each_outage_warns_at_first_and_tenth_failed_scan(logger, records,
         for _ in range(2):
             records.all.clear()
             with monkeypatch.context() as patch:
-                patch.setattr(coordinator.engine().log, "sagas", fail)
-                patch.setattr(coordinator.engine().log, "runnable_sagas", fail)
+                patch.setattr(coordinator._require_engine().log, "sagas", fail)
+                patch.setattr(coordinator._require_engine().log, "runnable_sagas", fail)
                 while len(levels()) < 20:
                     await asyncio.sleep(0.1)
             warned = [n for n, level in enumerate(levels(), 1) if level == logging.WARNING]

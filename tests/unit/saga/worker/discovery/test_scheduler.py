@@ -31,7 +31,7 @@ class ScheduledWorkers:
 
     @property
     def log(self):
-        return self.workers[-1].engine().transactions.log
+        return self.workers[-1]._runtime.engine().transactions.log
 
     async def reach(self, second: float) -> int:
         await asyncio.sleep(self.zero + second - time.time())
@@ -172,7 +172,7 @@ async def test_services_have_separate_schedules_and_a_renamed_one_keeps_its_own(
 
 
 async def test_idle_or_unelected_worker_does_not_read_the_schedule(shop, monkeypatch):
-    duties = (await shop.start("30 * * * * *")).engine().transactions.duties
+    duties = (await shop.start("30 * * * * *"))._runtime.engine().transactions.duties
     await shop.reach(5)
     reads, read_key = [], shop.log.read_key
     monkeypatch.setattr(shop.log, "read_key", lambda claim: reads.append(claim) or read_key(claim))

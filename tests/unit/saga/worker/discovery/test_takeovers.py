@@ -97,7 +97,7 @@ class Cluster(AsyncExitStack):
 
     def run_before(self, worker, operation, action, times=1):
         """Run an action before a worker's next requests of one kind. Return an event for that."""
-        log = worker.coordinator.engine().log
+        log = worker.coordinator._require_engine().log
         original = getattr(log, operation)
         remaining = times
         has_run = asyncio.Event()
@@ -160,7 +160,7 @@ async def test_takeover_yields_to_an_owner_between_two_events(cluster, operation
         await cluster.send_event()
         journal = cluster.client.engine.journal
         found = await journal.find_saga("job")
-        change = OwnerChanged(MemberId(cluster.client.coordinator.engine().member))
+        change = OwnerChanged(MemberId(cluster.client.coordinator._require_engine().member))
         assert await append_events(journal, found.start.run, found.entries, (change,))
         await cluster.send_event()
 

@@ -102,7 +102,7 @@ class Shop:
         return str(raised.value)
 
     async def list_stuck(self):
-        members = self.coordinator.engine().cluster.known_members
+        members = self.coordinator._require_engine().cluster.known_members
         return (await survey_sagas(self.coordinator, SagaMonitor(), members)).groups
 
 

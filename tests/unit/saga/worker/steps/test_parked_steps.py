@@ -102,7 +102,7 @@ class Payments:
         assert result.event is not None, result.message
 
     async def list_stuck(self):
-        members = self.coordinator.engine().cluster.known_members
+        members = self.coordinator._require_engine().cluster.known_members
         return (await survey_sagas(self.coordinator, SagaMonitor(), members)).groups
 
 
@@ -228,7 +228,7 @@ async def test_deadline_compensates_an_unloaded_saga(launch, calls, kind, downti
 async def test_census_counts_an_unloaded_saga_as_parked(launch, deadline):
     process = await launch(deadline=deadline)
     await expect_parked(process.pay)
-    stats = process.coordinator.engine().stats.sagas
+    stats = process.coordinator._require_engine().stats.sagas
     stats.is_exported = True
     await asyncio.sleep(20)
     assert not process.sagas._runtime.engine().drivers

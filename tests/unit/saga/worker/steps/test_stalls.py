@@ -239,13 +239,13 @@ async def test_only_silent_callers_delay_a_takeover(ends, delay, is_held, monkey
             log = worker.log
             await asyncio.sleep(2)
             if end == "silent":
-                silent[worker.coordinator.engine().member] = Heartbeat(0, 0)
+                silent[worker.coordinator._require_engine().member] = Heartbeat(0, 0)
             if end != "deploy":
                 worker.sagas._runtime.abort(TransactionError("killed"))
     await asyncio.sleep(delay)
     last = Worker(lambda: asyncio.sleep(0), log=log, pivot=True)
     async with last.coordinator:
         await asyncio.sleep(10)
-        [heartbeat] = (await last.coordinator.engine().cluster.read_members()).values()
+        [heartbeat] = (await last.coordinator._require_engine().cluster.read_members()).values()
     assert last.calls == (not is_held)
     assert (GRACE_PROBLEM in heartbeat.problems) == is_held

@@ -58,7 +58,9 @@ async def count_failures(sagas) -> int:
 
 
 def sum_counter(coordinator, name):
-    return sum(getattr(step, name) for step in coordinator.engine().stats.sagas.steps.values())
+    return sum(
+        getattr(step, name) for step in coordinator._require_engine().stats.sagas.steps.values()
+    )
 
 
 @pytest.mark.parametrize("is_coroutine", [True, False])
@@ -110,9 +112,9 @@ async def test_thread_sends_heartbeat(coordinator, sagas, monkeypatch):
 
     order = define_saga(sagas, export)
     async with coordinator:
-        counters = coordinator.engine().stats.sagas.steps
+        counters = coordinator._require_engine().stats.sagas.steps
         await order()
-        renewal = OwnerChanged(coordinator.engine().member, is_renewal=True)
+        renewal = OwnerChanged(coordinator._require_engine().member, is_renewal=True)
         assert sum(renewal in entry.events for entry in await read_journal(sagas)) == 1
 
 

@@ -61,7 +61,7 @@ class KeyRecordingService:
 
         async with self.coordinator:
             await order.start()
-            state = self.coordinator.engine().log.state
+            state = self.coordinator._require_engine().log.state
         backup = deepcopy(vars(state))
         async with self.coordinator:
             await asyncio.sleep(30)

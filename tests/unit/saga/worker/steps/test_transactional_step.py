@@ -44,7 +44,7 @@ class Worker:
         self.book = TransactionalOperation(self.coordinator, CLAIM)
 
     def new_attempt_id(self) -> TransactionId:
-        return self.coordinator.engine().ids.generate()
+        return self.coordinator._require_engine().ids.generate()
 
     async def run_attempt(self, attempt: TransactionId, value: str) -> None:
         async with self.book.attempt(attempt) as transaction:
@@ -64,7 +64,7 @@ async def workers(request: pytest.FixtureRequest) -> AsyncIterator[tuple[Worker,
 
 async def purge_log(worker: Worker) -> None:
     """Purge all finished transactions, as if their retention had expired."""
-    log = worker.coordinator.engine().log
+    log = worker.coordinator._require_engine().log
     for record in (await log.scan(None, 10)).records:
         await log.finish(
             [CompletionRecord(record.transaction, branch.id) for branch in record.decision.branches]
@@ -137,7 +137,7 @@ async def test_claim_gives_outcome_after_record_is_purged(workers: tuple[Worker,
     never, done = one.new_attempt_id(), one.new_attempt_id()
     await one.run_attempt(done, "by one")
     await purge_log(one)
-    assert (await one.coordinator.engine().log.read(done)).record is None
+    assert (await one.coordinator._require_engine().log.read(done)).record is None
     assert await other.book.decide(done) == CommittedAttempt(done, b"by one")
     other.book = TransactionalOperation(other.coordinator, step_claim(RunId(never), "book", "work"))
     assert await other.book.decide(never) is None, "it never committed and never can"
@@ -195,7 +195,7 @@ async def test_decide_waits_for_last_resource(
     workers: tuple[Worker, Worker], answer: Verdict
 ) -> None:
     one, other = workers
-    engine, attempt = one.coordinator.engine(), one.new_attempt_id()
+    engine, attempt = one.coordinator._require_engine(), one.new_attempt_id()
     xid = Xid(engine.identity.id, engine.member, attempt, BranchId("1" * 16))
     delegated = Decision(Verdict.DELEGATED, (), Branch(xid, "elsewhere"))
     await engine.log.propose(Proposal(attempt, delegated, (CLAIM,), b"by one"))
