@@ -167,39 +167,6 @@ def restore_model_state(
         object.__setattr__(model, "__pydantic_private__", private if has_private else None)
 
 
-_INERT_SCHEMAS = (
-    *("model", "model-fields", "model-field", "dataclass", "dataclass-args", "dataclass-field"),
-    *("default", "nullable", "definitions", "definition-ref", "any", "none", "enum", "literal"),
-    *("bool", "int", "float", "str", "decimal", "uuid", "date", "time", "datetime", "timedelta"),
-    *("list", "tuple", "set", "frozenset", "dict"),
-)
-_ACTIVE_KEYS = (
-    *("serialization", "validation_alias", "serialization_alias", "now_op", "post_init"),
-    *("custom_init", "root_model", "str_strip_whitespace", "str_to_lower", "str_to_upper"),
-    *("strip_whitespace", "to_lower", "to_upper"),
-)
-
-
-@lru_cache(1024)
-def validation_is_inert(cls: type) -> bool:
-    """Return whether pydantic reads a JSON object of the class's fields without changing it."""
-    pending = [getattr(cls, "__pydantic_core_schema__", None)]
-    if not isinstance(pending[0], dict):
-        return False
-    while pending:
-        node = pending.pop()
-        if isinstance(node, list):
-            pending += node
-        elif isinstance(node, dict):
-            kind = node.get("type")
-            if isinstance(kind, str) and kind not in _INERT_SCHEMAS:
-                return False
-            if any(node.get(key) for key in _ACTIVE_KEYS):
-                return False
-            pending += [item for key, item in node.items() if key not in ("metadata", "default")]
-    return True
-
-
 # The modules, classes and functions in pydantic `ImportString` fields.
 
 

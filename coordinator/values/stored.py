@@ -2,9 +2,10 @@
 
 The first bytes identify the form:
 
-- No prefix: *plain* JSON, as msgspec and pydantic write it. Every release reads it.
-- `COMPATIBLE`: *exact* JSON that 0.2.0 reads as plain JSON with the same result.
-- `EXACT`: exact JSON that 0.2.0 would misread. The prefix makes it invalid JSON.
+- No prefix: *plain* JSON, as msgspec and pydantic write it.
+- `EXACT`: *exact* JSON. The prefix makes it invalid JSON.
+- `COMPATIBLE`: exact JSON that is still valid JSON. Stored values have this prefix too, and so do
+  the arguments of a remote call that hold a secret.
 
 In exact JSON, keys that start with `$` are reserved. An object with `TYPE` names the type of a
 value that its annotation does not determine. Its content is in `VALUE`, `PAIRS` or `SECRET`, or in

@@ -418,7 +418,7 @@ class _TimelineBuilder:
                 self._events[sent].error = reason
 
     def _add_mark(self, mark: StepMarked, clock_ms: int) -> None:
-        """Show a mark in place of the events that its entry holds for older releases."""
+        """Show a mark in place of the other events of its entry."""
         said = self.timeline.said
         line = self._steps[mark.step]
         self.timeline.owner = self._previous_owner

@@ -6,8 +6,8 @@ ran.
 
 A later version may append fields to any event, and decoding ignores them. An unknown required event
 is an error, because the saga cannot be continued without understanding it. Optional events are
-stored after the required ones, each with its position: releases before 0.2.0 skip all of them, and
-later ones skip those that they do not know. Every encoding or decoding failure raises `ValueError`.
+stored after the required ones, each with its position, and a reader skips those that it does not
+know. Every encoding or decoding failure raises `ValueError`.
 
 Each failed attempt adds one event with the exception's class and message. Its appended fields
 `backoff_ms`, `traceback` and `not_before_ms` do not affect a replay. `core.tracebacks` and
@@ -26,7 +26,6 @@ from syncpoint.coordinator.errors import PayloadCodecError
 from syncpoint.coordinator.log.journal import MAX_ENTRY_BYTES
 from syncpoint.coordinator.model import SagaStart, TransactionId
 from syncpoint.coordinator.runtime.payloads import NOT_DECODED, is_encoded
-from syncpoint.coordinator.values.stored import EXACT
 
 from ..core.model import (
     ContextValue,
@@ -38,12 +37,7 @@ from ..core.model import (
     WriterToken,
 )
 from ..core.service import ServiceIdentity
-from .older_readers import (
-    holds_exact_value,
-    omit_defaults_after,
-    restore_arguments,
-    to_stored_event,
-)
+from .stored_events import omit_defaults_after, restore_arguments, to_stored_event
 
 LRA_TAG = "LRA"
 """Stored in the start record of an LRA in place of a saga's argument digest."""
@@ -52,12 +46,10 @@ DELIVERY_FUNCTION = "syncpoint:send"
 """The function name of a run that holds the events of a transaction; see `worker.outbox`."""
 
 FORMAT_VERSION = 1
-EXTENDED_START_VERSION = 2
-"""The format of a start record with fields that must not be ignored; 0.2.0 refuses it."""
 QUEUED_START_VERSION = 3
-"""The format of a start record with a start time or unvalidated arguments; 0.3.0 refuses it."""
+"""The highest format of a stored start record. All its formats have the same layout."""
 EXACT_VALUES_VERSION = 2
-"""The format of an entry with a value that 0.2.0 would misread; it refuses the entry."""
+"""The highest format of a stored entry. Both formats have the same layout."""
 
 _T = TypeVar("_T")
 _CHECKSUM_BYTES = 4
@@ -95,15 +87,15 @@ class SagaStartRecord(msgspec.Struct, array_like=True, frozen=True):
     """The step that started this saga, if it is a child."""
     enqueued: Enqueued | None = None
     key_base: str | None = None
-    """Replaces the run's id in idempotency keys, unless empty. None in releases up to 0.4.0."""
+    """Replaces the run's id in idempotency keys, unless empty. None: steps record no keys."""
     optional_arguments: tuple[str, ...] = ()
     """The arguments that a remote call's declaration gives a default; see `InputArguments`."""
     trace: dict[str, str] = {}
     """The headers of the trace that the saga's spans continue."""
     ahead_ms: int = 0
-    """The head start; see `worker.priority`. Releases up to 0.5.0 ignore it."""
+    """The head start; see `worker.priority`."""
     after: TransactionId | None = None
-    """The commit that started it and left a branch prepared. Releases up to 0.7.0 ignore it."""
+    """The commit that started it and left a branch prepared."""
 
     @property
     def at_ms(self) -> int:
@@ -142,13 +134,7 @@ _arguments_decoder = msgspec.msgpack.Decoder(_StartArguments)
 
 def encode_entry(entry: JournalEntry, *, run: str, number: int) -> bytes:
     """Encode entry `number` of a run. Raises `ValueError` if it exceeds the size limit."""
-    location = f"entry {number} of saga run {run}"
-    stored = _to_stored_entry(entry)
-    data = frame(stored, location, FORMAT_VERSION)
-    # Searching the bytes is much faster than visiting every field, and rarely finds the prefix.
-    if EXACT in data and holds_exact_value(entry.events):
-        return frame(stored, location, EXACT_VALUES_VERSION)
-    return data
+    return frame(_to_stored_entry(entry), f"entry {number} of saga run {run}")
 
 
 def _to_stored_entry(entry: JournalEntry) -> _StoredEntry:
@@ -192,15 +178,11 @@ def _merge_events(
 
 def encode_start(body: SagaStartRecord, *, run: str) -> bytes:
     """Encode the body of a run's start record. Raises `ValueError` if it is too large."""
-    is_extended = body.context or body.arguments.startswith(EXACT)
-    version = EXTENDED_START_VERSION if is_extended else FORMAT_VERSION
-    if body.at_ms or (body.is_input and body.arguments):
-        version = QUEUED_START_VERSION
-    return frame(to_stored_start(body), f"the start of saga run {run}", version)
+    return frame(to_stored_start(body), f"the start of saga run {run}")
 
 
 def to_stored_start(body: SagaStartRecord) -> Any:
-    """Omit the fields that older releases lack if they are unused."""
+    """Omit the unused fields at the end."""
     # `optional_arguments` and `trace` are omitted only together.
     for last_field in ("key_base", "trace", "ahead_ms"):
         if (stored := omit_defaults_after(body, last_field)) is not body:
@@ -228,14 +210,14 @@ def is_lra(start: SagaStart) -> bool:
         return False
 
 
-def frame(value: msgspec.Struct, location: str, version: int = FORMAT_VERSION) -> bytes:
+def frame(value: msgspec.Struct, location: str) -> bytes:
     """Encode a value with its version and checksum.
 
     `location` names the value in messages and is part of the checksum, so its text must never
     change.
     """
     body = _encoder.encode(value)
-    data = bytes([version]) + _checksum(body, location) + body
+    data = bytes([FORMAT_VERSION]) + _checksum(body, location) + body
     if len(data) > MAX_ENTRY_BYTES:
         raise ValueError(
             f"{location} has {len(data)} bytes, more than the log's limit of "

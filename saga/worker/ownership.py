@@ -37,7 +37,6 @@ from ..core.model import (
     CompensationEnded,
     CompensationSkipped,
     JournalEntry,
-    OperationKind,
     OwnerChanged,
     SagaParked,
     SagaResumed,
@@ -89,7 +88,6 @@ def find_owner(entries: Iterable[JournalEntry]) -> Ownership:
     takeovers = 0
     at_request = 0
     is_unconfirmed = False
-    unfenced = set[StepId]()  # marked compensations, which a 0.2.0 owner treats as parked
     for entry in entries:
         before = owner, takeovers
         for event in entry.events:
@@ -103,19 +101,14 @@ def find_owner(entries: Iterable[JournalEntry]) -> Ownership:
                     is_unconfirmed = False
                 case SagaParked(_, None):
                     owner = MemberId("")
-                case CompensationEnded(step) | CompensationSkipped(step):
-                    unfenced.discard(step)
                 case SagaResumed(is_retry=True):
                     at_request = takeovers
                     is_unconfirmed = True
                 case StepMarked():
-                    owner, takeovers = before  # only a 0.2.0 owner leaves because of this entry
+                    owner, takeovers = before  # its `NO_OWNER` does not remove the owner
                     at_request = takeovers
                     is_unconfirmed = True
-                    needs_fence = any(isinstance(other, SagaParked) for other in entry.events)
-                    if needs_fence and event.operation is OperationKind.COMPENSATION:
-                        unfenced.add(event.step)
-    if is_unconfirmed or unfenced:
+    if is_unconfirmed:
         return Ownership(owner, takeovers - at_request, has_request=True)
     return Ownership(owner, takeovers)
 

@@ -82,7 +82,7 @@ from . import claims, journals, metadata, records, tombstones
 from .bootstrap import lower_horizon, open_store, record_manual_restore, record_rollback
 from .copy import KeyCopyProgress, KeyValueExporter, KeyValueImporter, KeyValuePairs, import_log
 from .guard import GuardedStore, RollbackGuard
-from .older_readers import disable_id_limit
+from .id_count import disable_id_limit
 from .proposals import JournalQueue, ProposalQueue
 from .search import collect, iter_candidates, scan_starts
 from .store import KeyRange, Keyspace, LogStore, parse_horizon, raise_as_unavailable

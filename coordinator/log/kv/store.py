@@ -16,7 +16,7 @@ The keys below the prefix:
     claimed/, attempted/    the same, indexed by age
     saga/, run/, entry/, going/, ended/, ending/, awaiting/, due/    sagas; see `journals`
     forgotten/, gone/       ids of purged sagas; see `tombstones`
-    id-count                see `older_readers`
+    id-count                see `id_count`
     resource/, past/, incident/, word/    JSON, with the content of SQLite's tables of these names
     member/, holder/        live processes, and those that took a lock; see `coordinator.members`
     wait/                   the lock waits of each process that has any, for deadlock detection

@@ -391,11 +391,12 @@ def test_display_needs_no_classes_and_masks_secrets():
     ]
 
 
-def test_compatible_form_is_read_correctly_as_plain_json():
-    data = RecordedValueCodec(Patch, "the value").encode(Patch(email="a"))
-    assert fingerprint(Patch.model_validate_json(data)) == fingerprint(Patch(email="a"))
-    for value in (Doubled(cents=1), Tracked(), LOGIN, Slot(AMBIGUOUS), Taxed(1)):
-        assert RecordedValueCodec(type(value), "the value").encode(value).startswith(stored.EXACT)
+@pytest.mark.parametrize("prefix", [stored.COMPATIBLE, stored.EXACT])
+def test_exact_json_is_read_with_either_prefix(prefix):
+    value = RecordedValueCodec(Patch, "the value").decode(
+        prefix + b'{"email":"a","$unset":{"credit":0}}'
+    )
+    assert fingerprint(value) == fingerprint(Patch(email="a"))
 
 
 def test_plain_json_of_earlier_releases_is_validated_as_before():

@@ -25,7 +25,7 @@ from syncpoint.saga.core.model import (
 )
 from syncpoint.saga.journal import codec
 from syncpoint.saga.journal.codec import SagaStartRecord, to_stored_start
-from syncpoint.saga.journal.older_readers import to_stored_event
+from syncpoint.saga.journal.stored_events import to_stored_event
 
 RUN = RunId("0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11")
 STEP = StepId("charge:3f:0")
@@ -110,7 +110,7 @@ def test_appended_field_is_stored_only_if_it_is_set(struct: msgspec.Struct) -> N
         (replace(START, trace={"traceparent": "00"}), 10),
     ],
 )
-def test_unused_fields_are_omitted_as_in_older_releases(struct: Any, length: int) -> None:
+def test_unused_fields_are_omitted(struct: Any, length: int) -> None:
     assert len(msgspec.msgpack.decode(store(struct))) == length
 
 

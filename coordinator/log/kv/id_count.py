@@ -1,4 +1,4 @@
-"""Writes that only processes of earlier releases need."""
+"""The key `id-count`, by which processes of 0.9.0 limit the number of retained saga ids."""
 
 from __future__ import annotations
 

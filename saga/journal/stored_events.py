@@ -1,8 +1,7 @@
-"""Store journal events so that an older release either reads them correctly or stops.
+"""The stored form of journal events, where it differs from the model.
 
-Releases up to 0.4.0 ignore `StepStarted.key`, and would call the step under another key. Its
-arguments are therefore stored in a field that they lack. They can still replay the step, but can
-call neither it nor its compensation.
+Unused fields at the end of an event are omitted. A step with a `key` has its arguments in
+`moved_arguments`, and a placeholder in `arguments`.
 """
 
 from __future__ import annotations
@@ -12,8 +11,6 @@ from typing import TypeVar
 
 import msgspec
 from msgspec.structs import astuple, replace
-
-from syncpoint.coordinator.values.stored import EXACT
 
 from ..core.model import (
     CHILD_STEP_PREFIX,
@@ -26,22 +23,21 @@ from ..core.model import (
 
 _MOVED_ARGUMENTS = b'"needs Syncpoint 0.5.0"'
 _MOVED_CHILD_ARGUMENTS = b'{"needs_syncpoint_0_5_0":true}'
-"""0.4.0 passes a child's arguments on undecoded, but leaves a saga with an unknown parameter."""
 
 _StructT = TypeVar("_StructT", bound=msgspec.Struct)
 
 
 def to_stored_event(event: JournalEvent) -> JournalEvent | tuple[object, ...]:
-    """Omit the unused fields that older releases lack, and move a keyed step's arguments."""
+    """Omit the unused fields at the end, and move a keyed step's arguments."""
     if isinstance(event, ChildLinked):
-        return omit_defaults_after(event, "detached")  # as 0.6.0 stores it
+        return omit_defaults_after(event, "detached")
     if isinstance(event, ChildEnded):
-        return omit_defaults_after(event, "skipped")  # as 0.9.0 stores it
+        return omit_defaults_after(event, "skipped")
     if isinstance(event, AttemptFailed):
-        return omit_defaults_after(event, "not_before_ms")  # as 0.5.0 stores it
+        return omit_defaults_after(event, "not_before_ms")
     if not isinstance(event, StepStarted):
         return event
-    kind = omit_defaults_after(event.kind, "resource")  # as 0.5.0 stores it
+    kind = omit_defaults_after(event.kind, "resource")
     if not event.key:
         return replace(event, kind=kind)
     is_child_call = event.name.startswith(CHILD_STEP_PREFIX)
@@ -78,13 +74,3 @@ def restore_arguments(event: JournalEvent) -> JournalEvent:
     if not (isinstance(event, StepStarted) and event.key):
         return event
     return replace(event, arguments=event.moved_arguments, moved_arguments=b"")
-
-
-def holds_exact_value(parts: tuple[object, ...]) -> bool:
-    """Return whether events or their fields have a value that 0.2.0 would misread."""
-    return any(
-        part.startswith(EXACT)
-        if isinstance(part, bytes)
-        else isinstance(part, msgspec.Struct) and holds_exact_value(astuple(part))
-        for part in parts
-    )
