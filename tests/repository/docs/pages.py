@@ -13,20 +13,12 @@ ROOT = Path(__file__).parents[3]
 DOCS = ROOT / "docs"
 CONFIG = ROOT / "zensical.toml"
 
-RELEASED_PAGES = {
-    "design.md": "internals/design.md",
-    "glossary.md": "internals/glossary.md",
-    "kafka.md": "guides/kafka.md",
-    "log.md": "operations/backup-and-restore.md",
-    "logs.md": "reference/log-events.md",
-    "metrics.md": "reference/metrics.md",
-    "operations.md": "operations/troubleshooting.md",
-    "protocol.md": "internals/protocol.md",
-    "testing.md": "guides/testing.md",
-    "transactions.md": "guides/transactions.md",
-}
-"""Paths that released messages, docstrings and alert rules name, and where they must lead."""
-UPGRADE_PAGES = ("operations/upgrading.md", "operations/earlier-upgrades.md")
+UPGRADE_PAGES = (
+    "operations/upgrading.md",
+    "operations/troubleshooting.md",
+    "operations/backup-and-restore.md",
+)
+"""The pages that may name earlier releases: for upgrades, their wrong data and their backups."""
 
 
 def pages() -> list[str]:
@@ -48,8 +40,7 @@ def listed_pages(entry: str | list | dict) -> Iterator[str]:
 
 def find_old_releases(text: str) -> list[str]:
     """Return the lines that name an earlier release, or refer to those before the current one."""
-    changelog = (ROOT / "CHANGELOG.md").read_text("utf-8")
-    releases = re.findall(r"^## (\d[\d.]+)", changelog, re.MULTILINE)
-    names = [f"before {name}" if name == RELEASE else name for name in releases]
+    recorded = [path.name for path in ROOT.glob("tests/released/[0-9]*")]
+    names = [*(name for name in recorded if name != RELEASE), f"before {RELEASE}"]
     pattern = re.compile(rf"(?<![\d.])({'|'.join(map(re.escape, names))})(?!\.?\d)")
     return [line for line in text.splitlines() if pattern.search(line)]

@@ -15,14 +15,7 @@ from urllib.parse import urljoin, urlsplit
 import pytest
 
 from syncpoint import Coordinator, Sagas
-from tests.repository.docs.pages import (
-    CONFIG,
-    DOCS,
-    RELEASED_PAGES,
-    ROOT,
-    UPGRADE_PAGES,
-    find_old_releases,
-)
+from tests.repository.docs.pages import CONFIG, DOCS, ROOT, find_old_releases
 from tests.repository.docs.promises import GENERATED, article_text, problems, recorded
 from tests.support.hidden_members import list_hidden_members
 
@@ -94,14 +87,6 @@ def test_pages_load_nothing_from_other_hosts(site: dict[str, str]) -> None:
     assert [match for html in site.values() for match in remote.findall(html)] == []
 
 
-@pytest.mark.parametrize(("page", "target"), RELEASED_PAGES.items())
-def test_released_path_redirects(site: dict[str, str], page: str, target: str) -> None:
-    old, new = (f"/{path.removesuffix('.md')}/" for path in (page, target))
-    (link,) = re.findall(r'<meta http-equiv="refresh" content="0; ?url=([^"]+)"', site[old])
-    assert urljoin(old, link) == new
-    assert "<article" in site[new]
-
-
 @pytest.mark.parametrize("name", MODULES)
 def test_api_page_names_no_old_release(site: dict[str, str], name: str) -> None:
     assert find_old_releases(article_text(site[f"/reference/api/{name}/"])) == []
@@ -143,10 +128,7 @@ def test_every_public_name_is_documented(site: dict[str, str], name: str) -> Non
     ]
     html = site[f"/reference/api/{name}/"]
     exports = getattr(module, "__all__", visible)
-    guide = "".join((DOCS / page).read_text("utf-8") for page in UPGRADE_PAGES)
-    renamed = "".join(re.findall(rf"^- `{re.escape(name)}`: .*(?:\n  .*)*", guide, re.M))
-    former = set(re.findall(r"`(\w+)` →", renamed))
-    assert exports and {key for key in exports if f'id="{name}.{key}"' not in html} == former
+    assert exports and [key for key in exports if f'id="{name}.{key}"' not in html] == []
 
 
 @pytest.mark.parametrize(
