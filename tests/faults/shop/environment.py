@@ -38,13 +38,6 @@ FILL = {
 WAIT_TIMEOUT = 90.0
 
 
-def _locate(service: str) -> tuple[Path, str]:
-    """Return a service's directory, and the variable with the URL of its database."""
-    if (EXAMPLE / service).is_dir():
-        return EXAMPLE / service, "DATABASE_URL"
-    return EXAMPLE, f"{service.upper()}_URL"  # the recorded shop of `tests.released.test_manual`
-
-
 class ServiceProcesses(EmbeddedCluster[ClusterNode]):
     """The three services, each a process that is replaced immediately when it dies.
 
@@ -78,11 +71,10 @@ class ServiceProcesses(EmbeddedCluster[ClusterNode]):
 
     def _command(self, server: ClusterNode) -> Sequence[str]:
         service = SERVICES[server.number - 1]
-        directory, url_variable = _locate(service)
         variables = {
             **self._environment,
-            url_variable: self._databases[service],
-            "PYTHONPATH": os.pathsep.join((str(ROOT), str(directory))),
+            "DATABASE_URL": self._databases[service],
+            "PYTHONPATH": os.pathsep.join((str(ROOT), str(EXAMPLE / service))),
         }
         environment = [f"{name}={value}" for name, value in variables.items()]
         program = [
@@ -196,8 +188,7 @@ def open_shop_environment(
         databases = {}
         for name, server in zip(SERVICES, (servers[0], servers[1], servers[0]), strict=True):
             databases[name] = stack.enter_context(_database(server, f"shop_{name}"))
-            directory, _ = _locate(name)
-            tables = (directory / "tables.sql").read_text("utf-8")
+            tables = (EXAMPLE / name / "tables.sql").read_text("utf-8")
             query(databases[name], tables + FILL.get(name, ""))
         if brokers is not None:
             brokers.create_topic(TOPIC)
