@@ -219,7 +219,7 @@ def decode_description(
         except (ValueError, msgspec.MsgspecError, RecursionError):
             is_encoded = True
             missing = NOT_DECODED
-    # Earlier releases masked less.
+    # A stored message may have been masked less.
     message = mask_quoted_statements(mask_passwords(payload.message))
     cycle = tuple(
         msgspec.structs.replace(member, statement=mask_literals(member.statement))

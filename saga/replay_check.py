@@ -306,7 +306,7 @@ def _format_time(time_ms: int) -> str:
 
 
 def _mask_cause(cause: CompensationCause) -> CompensationCause:
-    """Mask the URLs in a cause, which an earlier release has recorded whole."""
+    """Mask the URLs in a cause, which an old journal may contain whole."""
     return msgspec.structs.replace(cause, message=mask_urls(cause.message, VALUE_MASK))
 
 

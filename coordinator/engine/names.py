@@ -10,8 +10,8 @@ branches. Branch ids of different processes therefore still collide with a proba
 
 After a crash before the decision, the idempotency key and the saga are known while the log has
 them. Labels and the trace id are known only if the viewing or recovering process saw the
-transaction in flight, and are lost with an expired or damaged record. Transactions of 0.2.0 and
-earlier have no names.
+transaction in flight, and are lost with an expired or damaged record. A record without a
+description gives no names.
 """
 
 from __future__ import annotations

@@ -3,8 +3,7 @@
 Waiting for a distributed lock means polling the decision log. Callers are queued by lock name, so
 that only the first one polls. A release in this process wakes that caller, so it would win every
 race against the polls of other processes. A process therefore passes a lock among its waiters for
-one *turn*, and then leaves it free for longer than a poll interval. That needs no writes, and also
-serves processes of earlier releases.
+one *turn*, and then leaves it free for longer than a poll interval. That needs no writes.
 
 The queues only decide when a caller asks the log. Mutual exclusion does not depend on them.
 """

@@ -152,7 +152,7 @@ class DecisionRecord(msgspec.Struct, frozen=True):
         answer: The outcome of the last resource of a delegated decision, once it is recorded.
         ended: The branches that are marked complete. Empty if the last resource aborted, because
             the record is then finished.
-        description: The description of the proposal. Empty if an earlier release wrote the record.
+        description: The description of the proposal. Empty if the record has none.
     """
 
     transaction: TransactionId
@@ -685,7 +685,7 @@ def predates_lowering(transaction: TransactionId, former_horizon_ms: int) -> boo
     former horizon. An id below the former horizon without the tag still counts as below the
     horizon.
 
-    Lock tokens keep increasing. Release 0.2.0 can use such a log, but does not apply these rules.
+    Lock tokens keep increasing.
     """
     if not former_horizon_ms or transaction == id_floor(id_time_ms(transaction)):
         return False  # A floor is not a transaction: it is read to learn the horizon.

@@ -9,8 +9,8 @@ The last element of the array is a checksum of the preceding bytes and the trans
 it, a flipped bit could name another branch, and the intended one would be rolled back.
 
 Later versions may add fields before the checksum. Decoding ignores unknown fields and a log never
-rewrites a record, so an older release loses nothing. Encoding and decoding failures raise
-`ValueError` with the reason.
+rewrites a record, so those fields are kept. Encoding and decoding failures raise `ValueError` with
+the reason.
 
 One such field is the transaction's description: its name, service, key, trace id, saga, step, abort
 reason and labels, in about 15 bytes plus their text. Heartbeats carry it too. It does not affect

@@ -10,7 +10,7 @@ first has the name itself, and later ones `db~2` and so on. A resource that repl
 after a migration, takes over its key. It does so if only its own service used the other one or,
 without a service name, if the other is the name's only resource and no live member uses it.
 
-Releases up to 0.5.0 neither read nor write the directory, and use the name as the key.
+A log may predate its directory. A resource that was registered then has the name as its key.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class DirectoryEntry:
             self.resources = msgspec.json.decode(
                 stored.text if stored else "[]", type=list[Resource]
             )
-        except msgspec.MsgspecError:  # its members then count as those of an earlier release
+        except msgspec.MsgspecError:  # its members then count as unlisted
             self.resources = []
 
     @property
@@ -142,7 +142,7 @@ async def read_directory(log: Log) -> dict[str, DirectoryEntry]:
 async def read_identities(log: Log) -> set[str]:
     """Return the resources in which a commit so far can have a branch. Raises `LogUnavailable`.
 
-    Only the directory has the replaced resources, and it lacks those of releases up to 0.5.0.
+    Only the directory has the replaced resources, and it lacks those that predate it.
     """
     directory, registered = await asyncio.gather(read_directory(log), log.resources())
     listed = {each.identity for entry in directory.values() for each in entry.resources}

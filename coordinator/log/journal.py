@@ -217,7 +217,7 @@ class SagaRun(msgspec.Struct, frozen=True):
 TombstoneFactory = Callable[[SagaRun, bytes], bytes | None]
 """Callback that takes an ended run and its last entry, and returns the body of its tombstone.
 
-None releases the saga id. A stored body is empty if an older release purged the run.
+None releases the saga id. A stored body is empty if the run was purged without its state.
 """
 
 

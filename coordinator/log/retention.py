@@ -8,7 +8,7 @@ time must be kept for at least its setting. That time is about a minute ahead. F
 it in the background, and an idle process does nothing. A purge deletes only the data that has
 outlived both the purger's own setting and every period that includes it.
 
-A period has no beginning, so it also protects the data of older releases, which record none. It
+A period has no beginning, so it also protects data that was written before any period. It
 ends once no process renews it, and later data then expires by the remaining, shorter settings.
 """
 

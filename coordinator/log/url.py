@@ -45,7 +45,7 @@ def normalize_log_url(source: object) -> str:
 def _ends_with_stored_whitespace(url: str) -> bool:
     """Return whether trailing whitespace may be part of the name under which a log is stored.
 
-    Releases 0.1.0 and 0.2.0 kept it in file names and etcd prefixes. Removing it would open an
+    The file names and etcd prefixes of existing logs may end in it. Removing it would open an
     empty log and abandon the recorded decisions.
     """
     if url == url.rstrip():

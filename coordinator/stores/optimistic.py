@@ -290,7 +290,7 @@ class ChunkedStore(OptimisticStore):
         await self.perform(KVTransaction(then=(Put(self._epoch_key, secrets.token_bytes(8)),)))
 
     def parse_owner(self, name: str) -> bytes | None:
-        """Return the key that a part was written for; None for the digests of release 0.2.0."""
+        """Return the key that a part was written for; None if its name is only a digest."""
         match = _PART_NAME.fullmatch(name)
         return None if match is None else self._key_prefix + bytes.fromhex(match[1])
 

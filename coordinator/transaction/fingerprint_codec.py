@@ -4,9 +4,8 @@ A *fingerprint* summarizes a call's function and arguments, so that a key that i
 different request can be rejected. The *attachment* is the value that the log stores with a commit,
 such as the call's result. `contents` encodes the fingerprint, and `idempotency` reads it back.
 
-The fingerprint is encoded as whitespace, four characters per byte, because older releases parse the
-attachment as a JSON result and ignore trailing whitespace. The last characters encode the
-function's name, which those releases check.
+The fingerprint is encoded as whitespace, four characters per byte, so that the attachment remains a
+valid JSON result. The last characters encode the function's name.
 
 It also carries the key's origin; see `key_origin`. A block has only that, and no function.
 """
@@ -76,12 +75,13 @@ class CallFingerprint(msgspec.Struct, frozen=True, array_like=True, omit_default
     """The fingerprint of a call: the function's name, and a short text for each compared argument.
 
     An empty text marks an argument that cannot be compared, and is not stored. For each argument
-    with pydantic models, `nulls` has a digest of the fields that were set to None; 0.2.0 ignores
-    it. `unsaved` has a second text for each argument with unsaved SQLAlchemy objects, which
-    includes them; 0.3.0 ignores it. `masked` exists only in the stored form, where it has the
-    arguments with secrets that 0.3.0 does not mask. `required` names the parameters without a
-    default, and is not stored. `untimed` has the texts of `unsaved` with a placeholder for each
-    column that is the time of the call, which a truncated text would hide; 0.4.0 ignores it.
+    with pydantic models, `nulls` has a digest of the fields that were set to None. `unsaved` has
+    a second text for each argument with unsaved SQLAlchemy objects, which includes them. `masked`
+    exists only in the stored form, where it has the arguments whose text has a masked secret.
+    `required` names the parameters without a default, and is not stored. `untimed` has the texts
+    of `unsaved` with a placeholder for each column that is the time of the call, which a truncated
+    text would hide. A stored fingerprint may lack any field after `arguments`.
+
     0.9.0 ignores `rows` and `origin`, which exist only in the stored form. `rows` is made from
     `found_rows`, which has the path's checksum and the identity of each ORM object by argument.
     """
@@ -112,7 +112,7 @@ BLOCK_FINGERPRINT = CallFingerprint("")
 
 
 class SplitAttachment(NamedTuple):
-    """The parts of a key's stored attachment. Blocks and older releases leave some out."""
+    """The parts of a key's stored attachment. That of a block, or an old one, lacks some."""
 
     result: bytes
     fingerprint: CallFingerprint | None = None

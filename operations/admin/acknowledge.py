@@ -85,7 +85,7 @@ async def acknowledge(
 async def acknowledge_server_incident(log: Log, gid: str, reason: str, by: str) -> Incident | None:
     """Acknowledge a restore or a promotion. Returns None if there is no such incident.
 
-    The reason is logged, not stored: earlier releases expect a stored one to name a transaction.
+    The reason is logged, not stored: a stored one must name a transaction.
     """
     incidents = [*await log.incidents(), *pending_promotions(await log.read_metadata())]
     incident = next((incident for incident in incidents if incident.gid == gid), None)

@@ -234,7 +234,7 @@ async def _find_foreign(engine: TransactionEngine, snapshot: ClusterSnapshot) ->
     # No service has a replaced resource any more, so its successor answers for its incidents.
     reported = [b for b in reported if (resource := locator.find_resource(b)) and resource.key]
     foreign: set[str] = {b.id for b in (*recorded, *reported, *running) if locator.is_foreign(b)}
-    # An earlier release's branch that is missing here may be in another resource of that name.
+    # A missing branch whose member the directory lacks may be in another resource of that name.
     for transaction in snapshot.records.keys() - snapshot.incidents.keys():
         pending = list_pending(snapshot.records[transaction])
         foreign.update(branch.id for branch in pending if locator.is_uncertain(branch))

@@ -63,7 +63,7 @@ class CallMessage(msgspec.Struct, frozen=True, omit_defaults=True):
     `call` is a random id for this request. The service limits its lock waits to a fraction of
     `seconds`, which is normally the time until the deadline. A step may wait for a lock during its
     whole timeout, so its `seconds` count to `max_timeout`, and its deadline is `shortened_by`
-    earlier. Releases up to 0.5.0 ignore that field.
+    earlier.
     """
 
     log: LogId
@@ -72,7 +72,7 @@ class CallMessage(msgspec.Struct, frozen=True, omit_defaults=True):
     seconds: float
     shortened_by: float = 0.0
     forwarded: bool = False
-    """True in the copy that a called application sees. Releases up to 0.7.0 ignore this field."""
+    """True in the copy that a called application sees."""
     follows_call: bool = False
     """See `CallTables.follows_call`. Release 0.9.0 ignores this field."""
     seconds_after: float = 0.0
@@ -113,7 +113,7 @@ class VotesMessage(msgspec.Struct, frozen=True, omit_defaults=True):
     unclaimed: tuple[BranchId, ...] = ()
     """If the transaction blocked itself: see `CalleeTransaction.find_unclaimed_branches`."""
     last: tuple[BranchId, ...] = ()
-    """The branches to commit after the others. Releases up to 0.7.0 ignore this field."""
+    """The branches to commit after the others."""
     status: int = 0
     """The endpoint's status, if `CallHandler.choose_status` replaces it with 500."""
     reads: dict[str, list[str]] = {}

@@ -8,7 +8,7 @@ do, and inserts one that rejects late work.
 Rows whose `action` has a suffix after `#` are *receipts* in the state `done`: one for each block
 that has committed, and one with an empty suffix which says that the action's blocks have receipts.
 A receipt that ends in `:irregular` names, in its state, a request that continued after a rollback.
-Release 0.2.0 writes none, ignores them, and deletes them like other old rows.
+An old action may have done its work without any receipt.
 """
 
 from __future__ import annotations

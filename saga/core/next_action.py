@@ -249,7 +249,7 @@ def children_to_stop(
 
     A child is cancelled only if the parent's link and the child's start record agree, and only
     after the cause is durable in the parent's journal. Otherwise a successor could continue a
-    parent whose child is already undone. Links are optional events, which 0.2.0 ignores.
+    parent whose child is already undone. Links are optional events, which a journal may lack.
     """
     links = state.children.attached.get(step.id, {}).values()
     if _discards_work(action, outcome) or (state.cause is not None and step.has_ended):

@@ -9,7 +9,7 @@ by the turn that set it, its kind and its duration, so timers that are added or 
 not affect it.
 
 A firing without such a timer may belong to one whose duration was changed. That is accepted only if
-the turns before and after the firing are otherwise as recorded. Journals of 0.1.0 and 0.2.0 have
+the turns before and after the firing are otherwise as recorded. A firing without an `origin` has
 only a timer's position; the recorded times show whether a firing needs that confirmation.
 
 Concurrent timers of different durations may be reordered, and a sleep that is added directly before
@@ -86,7 +86,7 @@ class TimerTracker:
 
     @property
     def recorded_timeout_ms(self) -> int | None:
-        """The saga's timeout under its last owner. Releases up to 0.3.0 do not record it."""
+        """The saga's timeout under its last owner. An old journal does not record it."""
         return next((timer.duration_ms for timer in self._evidence(SAGA_TIMEOUT_TURN).timers), None)
 
     def set_saga_timeout(self, timeout_ms: int | None) -> None:
@@ -249,7 +249,7 @@ class TimerTracker:
         missing: Counter[TimerSpec] = Counter(evidence.versions[0] if evidence.versions else ())
         until_ms = evidence.first_until_ms
         if until_ms is not None and all(timer.due_ms != until_ms for timer in self.open.values()):
-            # Journals of 0.2.0 have the due time, but not the kind.
+            # Such a journal has the due time, but not the kind.
             duration_ms = until_ms - (fired.due_ms - fired.origin.timer.duration_ms)
             missing |= Counter(TimerSpec(kind, duration_ms) for kind in ("sleep", "timeout"))
         return missing - Counter(self._set[self._turn])

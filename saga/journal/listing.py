@@ -307,7 +307,7 @@ _IN_LAST_ENTRY: dict[str, tuple[bytes, ...]] = {
     for state in (SagaState.COMPLETED, SagaState.COMPENSATED, SagaState.FAILED_TO_COMPENSATE)
 }
 _SERVICE_HEADERS = [bytes([0x90 + count]) for count in {5, len(ServiceIdentity.__struct_fields__)}]
-"""The array headers of a `ServiceIdentity` as release 0.2.0 and this release write it."""
+"""The array headers of a `ServiceIdentity` stored with five fields, or with all of them."""
 
 
 def plan_search(selection: SagaSelection, failure_tags: Sequence[bytes] = ()) -> RunSearch:

@@ -69,7 +69,7 @@ def is_child(run: SagaRun, parent_run: RunId, link: ChildLinked) -> bool:
     parent = get_parent_link(run)
     if parent is not None:
         return (parent.run, parent.step) == (parent_run, link.step)
-    # 0.2.0, and ids that 0.3.0 purged, name no parent, but an idempotency key identifies it.
+    # An old start record or tombstone names no parent, but an idempotency key identifies it.
     return run.start.run == link.run or f"{parent_run}/{link.step}/" in link.saga
 
 

@@ -48,7 +48,7 @@ ALIASES = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",
 }
-"""The log stores the expression, because 0.4.0 follows a stored schedule and knows no alias."""
+"""The log stores the expression, not its alias."""
 
 _FIELDS = (
     ("second", "minute", 60),

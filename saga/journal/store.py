@@ -82,7 +82,7 @@ BACKLOG_DUE_TIMES = range(2, 2**32 - 1)
 WOKEN_AHEAD = BACKLOG_DUE_TIMES.stop
 """The due time of a saga with a head start that is woken or passed on. It precedes all new work.
 
-To 0.5.0 it is the due time of a backlog, so its monitors do not take it for a real time either.
+Like the due time of a backlog, it is not a real time.
 """
 
 

@@ -65,7 +65,7 @@ COMMON_NAMES = frozenset({"current_context", "current_scope"})
 """Names that applications use too. The type of the value tells whether a library has set one."""
 
 DECIMAL_CONTEXT = "decimal.getcontext()"
-"""The name under which the `decimal` context is recorded. 0.3.0 leaves such a saga to others."""
+"""The name under which the `decimal` context is recorded."""
 _DECIMAL_OPTIONS = ("prec", "rounding", "Emin", "Emax", "capitals", "clamp")
 
 MAX_WARNINGS = 1000
@@ -105,7 +105,7 @@ class _Declaration(msgspec.Struct, frozen=True):
 class _StepChanges(msgspec.Struct, frozen=True, array_like=True):
     """Content of `StepStarted.context`: the changed values of declared variables.
 
-    Only 0.9.0 and earlier releases start a step with `undeclared` variables, whose names they list.
+    `undeclared` lists the undeclared variables with which a step started, up to release 0.9.0.
     """
 
     values: dict[str, bytes]

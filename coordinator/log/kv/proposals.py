@@ -146,7 +146,7 @@ class PendingProposal:
         self.duplicates: list[PendingProposal] = []
         """Later proposals for the same id that arrived before this one was sent."""
         limits = store.limits
-        # Keys in `due/` do not count, so that every proposal of an earlier release still fits.
+        # Keys in `due/` do not count, so that the index does not lower the number of sagas.
         width = self.operations - len(encoded.sagas)
         # Keys that are only compared take operations too.
         self.operations = max(self.operations, limits.count_operations(self.step))

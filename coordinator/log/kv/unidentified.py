@@ -29,7 +29,7 @@ from .store import Keyspace, LogStore, is_id, prefix_range, raise_as_unavailable
 INTERVAL = 60.0
 """Seconds between two rounds."""
 GRACE_PERIOD = 600.0
-"""Seconds between the two scans that must miss a part of release 0.2.0, which cannot be fenced."""
+"""Seconds between the two scans that must miss a part named by a digest, which has no fence."""
 _DIGEST = re.compile("[0-9a-f]{64}")
 _PAGE = 100
 _PAGES_PER_ROUND = 20
@@ -38,10 +38,10 @@ _PAGES_PER_ROUND = 20
 class OrphanCollector:
     """Deletes the parts of large values that no key refers to, in rounds of bounded cost.
 
-    A part's name contains its key, so one read shows whether it is an orphan. Release 0.2.0 named
-    parts by a digest: their keys are found by scanning the log, a few pages in each round.
+    A part's name contains its key, so one read shows whether it is an orphan. An old part is named
+    by a digest instead: its key is found by scanning the log, a few pages in each round.
 
-    Interrupted writes and deletions leave such orphans, and release 0.2.0 never deleted any part.
+    Interrupted writes and deletions leave such orphans, and old logs kept every replaced part.
     """
 
     def __init__(self, client: ChunkedStore, layout: Keyspace) -> None:

@@ -196,7 +196,7 @@ class PostgreSQLLog(KeyValueLog):
 
     @asynccontextmanager
     async def freeze(self) -> AsyncIterator[LogFreeze]:
-        """Lock the identity key, which every write but a heartbeat compares, also in 0.2.0."""
+        """Lock the identity key, which every write but a heartbeat compares."""
         store = self._require_open()
         client = self._open_client
         async with AsyncExitStack() as stack:

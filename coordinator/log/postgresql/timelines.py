@@ -145,8 +145,8 @@ async def find_restore(
         (((history,),),) = await session.query(_HISTORY.format(server.timeline), seconds)
         if reason := find_recovery_target(history or "", previous):
             return f"recovery stopped: {reason}"
-    # A restart erases the sign of streaming. Earlier releases did not store the timeline, so their
-    # promotions may be many restarts ago.
+    # A restart erases the sign of streaming. If no timeline is stored, the promotion may be many
+    # restarts ago.
     if not has_restore_command or not known:
         return ""
     if not may_check_streaming:

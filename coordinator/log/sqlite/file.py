@@ -35,8 +35,8 @@ would block other processes, so its corruption is detected when a page is read.
 """
 
 MAX_PAGES_TO_INDEX = 16_384
-"""A 0.1.0 file with up to this many used pages (64 MB) gets its missing index on opening. Indexing
-a larger one would block other processes.
+"""A file with up to this many used pages (64 MB) gets a missing index on opening. Indexing a
+larger one would block other processes.
 """
 
 _DISK_FULL = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})

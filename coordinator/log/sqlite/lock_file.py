@@ -132,7 +132,7 @@ class MovedFileDetector:
 class PauseFile:
     """The file with which a reader asks all processes to hold back their writes.
 
-    It is only a request, so a stopped reader blocks no process. Releases before 0.4.0 ignore it.
+    It is only a request, so a stopped reader blocks no process.
     """
 
     def __init__(self, log: Path) -> None:

@@ -1,7 +1,7 @@
 """The schema of an SQLite log.
 
-Processes of release 0.1.0 and of newer releases can share a file. `TABLES` therefore stays as in
-0.1.0, and later additions are separate statements. SQLite stores the SQL text, including comments.
+`TABLES` is what every file of this `VERSION` has. Later additions are separate statements, which a
+file may lack until it is opened. SQLite stores the SQL text, including comments.
 
     log             the log's id, the time since which it is complete, and the horizon
     record          decisions with their incomplete branches, until finished and below the horizon
@@ -176,7 +176,7 @@ END;
 FUNCTION_INDEX = """-- A worker must not pass over the queues of other services.
 CREATE INDEX IF NOT EXISTS saga_due_function ON saga_due (definition, due_ms, run);
 """
-"""An index that files of 0.4.0 lack. SQLite maintains it for older releases too."""
+"""An index that a file may lack, even if it has `DUE_TABLE`."""
 
 METADATA_TABLE = """-- What participants know of the past of their resources, as JSON.
 CREATE TABLE IF NOT EXISTS past (
@@ -184,9 +184,9 @@ CREATE TABLE IF NOT EXISTS past (
     past TEXT NOT NULL
 ) WITHOUT ROWID;
 """
-"""A table that 0.1.0 files lack. Older releases ignore it, so the version is unchanged."""
+"""A table that a file may lack, because it is outside the schema version."""
 
 FINISHED_INDEX = """-- Forgetting must not pass over all that waits for a database that is away.
 CREATE INDEX IF NOT EXISTS record_finished ON record (id) WHERE unfinished = 0;
 """
-"""An index that 0.1.0 files lack. SQLite maintains it for older releases too."""
+"""An index that a file may lack, because it is outside the schema version."""

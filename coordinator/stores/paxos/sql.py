@@ -107,7 +107,7 @@ _INCARNATION = (
 )
 """Changes with a restart (cold backup, snapshot), another database (TEMPLATE) or table (dump).
 
-It is part of the nonce, which release 0.2.0 treats as opaque, so it needs no column of its own.
+It is part of the nonce, which is otherwise opaque, so it needs no column of its own.
 """
 
 

@@ -8,8 +8,8 @@ restore of the same backup.
 A sentinel is a large object, which needs no table and no grant. Its OID lies in a fixed range, so
 it is found without reading an application's other objects. It contains its text.
 
-Its comment repeats the text, for release 0.4.0 and for roles that `pg_restore --no-acl` has left
-unable to read it. A sentinel of release 0.4.0 has only the comment, and an ordinary OID.
+Its comment repeats the text, for roles that `pg_restore --no-acl` has left unable to read it. A
+sentinel in a backup of release 0.4.0 has only the comment, and an ordinary OID.
 """
 
 from __future__ import annotations

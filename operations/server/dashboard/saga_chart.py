@@ -201,7 +201,7 @@ def _iter_periods(row: Row, end_ms: int, limit: int) -> Iterator[tuple[str, str,
         if is_last and not _is_attempted_again(work):
             return
         next_ms = end_ms if is_last else failures[index + 1].at_ms
-        # Older releases record no delay; the attempt is then drawn at its end.
+        # If no delay is recorded, the attempt is drawn at its end.
         retry_ms = next_ms if failure.retry_ms is None else min(failure.retry_ms, next_ms)
         yield "backoff", "backoff", start_ms, retry_ms
         start_ms = retry_ms

@@ -56,7 +56,7 @@ class RecordMasker:
 
 
 def mask_stored_error(text: str) -> str:
-    """Mask the URLs in a stored message or traceback, which an earlier release has left whole."""
+    """Mask the URLs in a stored message or traceback, which an old row may contain whole."""
     return mask_urls(text, VALUE_MASK)
 
 

@@ -573,7 +573,7 @@ class KafkaBranchToken(msgspec.Struct, frozen=True, array_like=True):
     transactional_id: str = ""
     """The pooled id, or empty if the Xid is the transactional id."""
     consumed: tuple[tuple[str, int], ...] = ()
-    """The topics and partitions of its offsets. Earlier releases omit and ignore this field."""
+    """The topics and partitions of its offsets. An old token lacks this field."""
 
     def may_commit_offset(self, group: str, partition: tuple[str, int]) -> bool:
         """Return False if the branch is known to leave a group's offset in a partition alone."""

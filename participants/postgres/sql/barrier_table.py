@@ -11,7 +11,7 @@ whose insert succeeded only because the old row was deleted also sees the raised
 
 Further rows reject ranges of runs above the horizon in the same way. `step` holds the id before the
 range, and `result` the id after it. No range contains another, so only the last one that begins
-before a run has to be read. Releases up to 0.4.0 neither read nor delete these rows.
+before a run has to be read.
 """
 
 from __future__ import annotations

@@ -435,7 +435,7 @@ class PrecommitState(msgspec.Struct, frozen=True):
 class PostgresBranchToken(msgspec.Struct, frozen=True, array_like=True):
     """Data in a vote that lets any process complete the branch; xid8 is 0 if it is read-only.
 
-    Stored by position. Earlier releases ignore `incarnation`.
+    Stored by position. An old vote lacks `incarnation`.
     """
 
     xid8: int

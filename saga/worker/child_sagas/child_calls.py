@@ -1,18 +1,17 @@
 """Child sagas that a saga function calls directly, as in `await shipping(cart)`.
 
 Such a call is a built-in plain step, which starts the child under its idempotency key and waits for
-the end. Links, cancellation and replay are therefore those of any child of a step. Releases up to
-0.3.0 lack the step, and leave its saga to another process. A child in another service differs only
-in that it is enqueued, and that its outcome is validated.
+the end. Links, cancellation and replay are therefore those of any child of a step. A child in
+another service differs only in that it is enqueued, and that its outcome is validated.
 
 A parent that only waits for children is *unloaded*: it leaves the worker's memory, and is recorded
 in the log as waiting, without an owner. A child must wake it, even if the child ends at that very
 moment. Each side writes before it reads, so that one sees the other: the parent sets its due time
 and then checks its children, and a child ends and then wakes the parent. The child also wakes the
 parent before it ends, in case its process dies between the two writes. A due time covers the
-remaining crashes, and children that an older release ends. It is hours away while a remote child
-waits in the log: no process is then between those two writes, and the backlog of a service that is
-down must not be loaded over and over.
+remaining crashes. It is hours away while a remote child waits in the log: no process is then
+between those two writes, and the backlog of a service that is down must not be loaded over and
+over.
 """
 
 from __future__ import annotations

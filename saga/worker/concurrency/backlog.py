@@ -8,8 +8,8 @@ that key, the saga is unloaded with a *backlog due time*: a time in early 1970 t
 limit and the key. The index of due times thus has each key's sagas side by side, oldest first. A
 worker skips a key's part of the index while it has enough of those sagas in memory.
 
-Any worker can continue a backlog, and a saga is unloaded once per wait. To release 0.4.0, such a
-saga is simply due. Keys with the same hash share a backlog, which affects only their fairness.
+Any worker can continue a backlog, and a saga is unloaded once per wait. Keys with the same hash
+share a backlog, which affects only their fairness.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ the log on which of them may make a call.
 
 Each limit, or each key of one, is stored like a lock: as the attempt of a key that no commit
 claims, changed by compare-and-set and purged by age. In place of one holder it has a `Ledger`, so
-that a large limit costs no more than a small one. Releases up to 0.3.0 do not read its key space.
+that a large limit costs no more than a small one.
 
 *Concurrency.* A process with calls has a *share* in the ledger, and admits its queued calls in
 order while the share has room, without a write. It stops using permits before it writes that it
