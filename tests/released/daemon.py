@@ -14,7 +14,7 @@ import httpx
 from tests.released.versions import command, environment
 from tests.support.waiting import until_blocking
 
-ARGUMENTS = ("-m", "coordinator", "serve", "--port", "0", "--app", "shop:coordinator")
+ARGUMENTS = ("-m", "syncpoint", "serve", "--port", "0", "--app", "shop:coordinator")
 PATHS = """
     /healthz /metrics /login / /transactions /needs /sagas /sagas/parked /participants /members
     /audit /find?id=parked /favicon.ico /api/v1/sagas?state=RUNNING /api/v1/audit?limit=2

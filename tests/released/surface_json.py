@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from coordinator.cli import main as syncpoint
+from syncpoint._operations.cli import main as syncpoint
 
 COMMANDS = (
     "check",

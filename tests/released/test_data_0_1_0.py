@@ -20,7 +20,7 @@ from tests.support.servers.kafka import new_topic, read_committed
 
 COMMAND_SERVER = """
 import contextlib, io, json, sys
-from coordinator.cli import main
+from syncpoint._operations.cli import main
 
 for line in sys.stdin:
     with contextlib.redirect_stdout(io.StringIO()) as output:

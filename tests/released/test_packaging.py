@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 import sys
 import tarfile
@@ -10,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.released.versions import ROOT, build_present, run
+from syncpoint import __version__
+from tests.released.versions import ROOT, TIMEOUT, build_present, run
 
-NAMES = ("coordinator", "participants", "saga")
 APPLICATION_MODULES = {
     "coordinator.py": "PLACE = 'a module of the application'",
     "participants/__init__.py": "",
@@ -48,12 +47,6 @@ asyncio.run(main())
 assert [each.PLACE for each in (coordinator, participants.models, saga)]
 """
 
-COLOCATED_MODULES = {
-    "participants/__init__.py": "",
-    "participants/memory.py": "PLACE = 'a module that Syncpoint has too'",
-    "saga/model.py": "PLACE = 'another one'",
-}
-
 
 def test_application_can_own_names_of_source_directories(present: Path, tmp_path: Path) -> None:
     for name, content in APPLICATION_MODULES.items():
@@ -64,19 +57,6 @@ def test_application_can_own_names_of_source_directories(present: Path, tmp_path
     run(present, tmp_path / "program.py", cwd=tmp_path)
 
 
-def test_application_can_share_installation_directory(present: Path, tmp_path: Path) -> None:
-    both = shutil.copytree(present, tmp_path / "both")
-    for name, content in COLOCATED_MODULES.items():
-        (both / name).parent.mkdir(exist_ok=True)
-        (both / name).write_text(content)
-    program = tmp_path / "program.py"
-    program.write_text(
-        "import syncpoint, participants.memory, saga.model\n"
-        "assert participants.memory.PLACE and saga.model.PLACE\n"
-    )
-    run(both, program, cwd=tmp_path)
-
-
 def test_version_is_the_same_in_package_wheel_and_command(present: Path, tmp_path: Path) -> None:
     code = "import syncpoint; print(syncpoint.__version__)"
     version = run(present, "-c", code, cwd=tmp_path).strip()
@@ -84,8 +64,27 @@ def test_version_is_the_same_in_package_wheel_and_command(present: Path, tmp_pat
     assert run(present, "-m", "syncpoint", "--version", cwd=tmp_path) == f"syncpoint {version}\n"
 
 
-def test_wheel_has_no_files_in_packages_that_an_application_may_own(present):
-    assert not [name for name in NAMES if (present / name).exists()]
+def test_wheel_installs_only_its_package_and_the_alembic_plugin(present):
+    names = {path.name for path in present.iterdir()} - {"__pycache__"}
+    metadata = f"syncpoint-{__version__}.dist-info"
+    assert names == {"syncpoint", metadata, "_syncpoint_alembic.py"}
+
+
+@pytest.mark.parametrize(
+    ("directory", "package"),
+    [
+        ("coordinator", "syncpoint.coordinator"),
+        ("participants", "syncpoint.participants"),
+        ("saga", "syncpoint.saga"),
+        ("operations", "syncpoint._operations"),
+    ],
+)
+def test_source_directory_of_a_checkout_names_the_package_to_import(directory, package):
+    command = [sys.executable, "-c", f"import {directory}"]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT)
+    assert result.stderr.splitlines()[-1:] == [
+        f"ImportError: {directory} is a source directory of Syncpoint: import {package}"
+    ]
 
 
 def list_files(directory):
@@ -93,11 +92,10 @@ def list_files(directory):
     return {path.relative_to(directory) for path in paths if path.is_file()}
 
 
-def test_wheel_has_all_of_operations_but_not_its_top_level_name(present):
+def test_wheel_has_all_of_operations(present):
     expected = list_files(ROOT / "operations")
     assert Path("server/dashboard/static/htmx.min.js") in expected
     assert expected <= list_files(present / "syncpoint/_operations")
-    assert not list(present.glob("*operations*"))
 
 
 @pytest.mark.long

@@ -28,8 +28,8 @@ LONGER_FILES = {
 }
 """Files that may exceed the limit, with the reason. An unnecessary entry fails the test."""
 
-ABOVE_THEIR_DIRECTORY = ("coordinator/testing/", "coordinator/cli.py", "coordinator/__main__.py")
-"""These belong to the top layer, but stay in `coordinator/` because their paths are released."""
+ABOVE_THEIR_DIRECTORY = "coordinator/testing/"
+"""This directory belongs to the top layer."""
 
 ASSIGNED_BY_PARTICIPANTS = {
     "has_external_connection",
@@ -42,7 +42,7 @@ ASSIGNED_BY_PARTICIPANTS = {
 PUBLIC_NAMESAKES = {
     "DatabaseUnavailable": "syncpoint.mysql and syncpoint.postgres",
     "Participant": "syncpoint.adapter and syncpoint.lra",
-    "TransactionDescription": "the OpenAPI document and participants.kafka.cluster",
+    "TransactionDescription": "the OpenAPI document",
 }
 """Names of two classes that are both released, with the places that publish them."""
 
@@ -140,24 +140,15 @@ def test_files_have_no_hidden_characters() -> None:
 
 @pytest.mark.parametrize("folder", ["coordinator", "participants", "saga", "operations"])
 def test_imports_within_a_folder_are_relative(folder: str) -> None:
-    # In a checkout, `python -m coordinator` runs this file outside the `syncpoint` package.
-    paths = set(python_files(folder)) - {ROOT / "coordinator/__main__.py"}
     absolute = [
         f"{relative_path(path)}:{node.lineno}"
-        for path in sorted(paths)
+        for path in python_files(folder)
         for node in walk_statements(parse_file(path))
         if isinstance(node, ast.ImportFrom)
         and node.level == 0
         and node.module.split(".")[:2] == module_name(ROOT / folder).split(".")
     ]
     assert not absolute
-
-
-def test_legacy_import_names_are_unused() -> None:
-    # Applications may have their own packages with these names.
-    legacy = re.compile(r"^\s*(from|import) (coordinator|participants|saga)\b", re.MULTILINE)
-    paths = (path for path in python_files(*SOURCE_DIRECTORIES) if "released" not in path.parts)
-    assert not [relative_path(path) for path in paths if legacy.search(read_text(path))]
 
 
 @cache
@@ -186,7 +177,7 @@ def top_layer_modules() -> set[str]:
 
 def test_coordinator_imports_no_upper_layer() -> None:
     library = set(map(module_name, python_files("coordinator"))) - top_layer_modules()
-    upper = runtime_imports().keys() - library - {"syncpoint.former"}  # which imports none of them
+    upper = runtime_imports().keys() - library
     assert not {
         (module, other) for module in library for other in runtime_imports()[module] & upper
     }
@@ -271,7 +262,6 @@ def test_no_module_is_an_orphan() -> None:
         module_name(path)
         for path in python_files(*PACKAGES)
         if path.name not in ("__init__.py", "__main__.py")
-        if path.name != "_legacy.py"  # `former.py` loads it by its path.
     } - _entry_points()
     for path in python_files(*SOURCE_DIRECTORIES):
         if any(name.rpartition(".")[2] in read_text(path) for name in orphans):

@@ -21,10 +21,6 @@ from syncpoint import *
 assert set(syncpoint.__all__) <= globals().keys()
 """,
     "submodule": "assert syncpoint.saga.handles.Handle is syncpoint.Handle",
-    "pickle of 0.3.0": """
-import pickle
-assert pickle.loads(b"csyncpoint.saga.listing.summary\\nListedSaga\\n.") is syncpoint.ListedSaga
-""",
     "recorded class": """
 from syncpoint.coordinator.values.tags import find_class
 assert find_class("syncpoint.saga.model:State") is syncpoint.SagaState

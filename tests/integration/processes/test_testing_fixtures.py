@@ -7,12 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from tests.support.tools import ROOT
 
-PLUGINS = ("syncpoint.testing.fixtures", "coordinator.testing.fixtures")
-"""The second is the legacy name."""
 SUITE = """
 import asyncio
 from syncpoint.coordinator.model import FINISHED
@@ -64,9 +60,8 @@ def test_loses_a_commit(syncpoint_coordinator):
 """
 
 
-@pytest.mark.parametrize("plugin", PLUGINS)
-def test_fixture_runs_assert_atomic_after_each_test(plugin: str, tmp_path: Path) -> None:
-    (tmp_path / "conftest.py").write_text(f"pytest_plugins = [{plugin!r}]\n")
+def test_fixture_runs_assert_atomic_after_each_test(tmp_path: Path) -> None:
+    (tmp_path / "conftest.py").write_text("pytest_plugins = ['syncpoint.testing.fixtures']\n")
     (tmp_path / "test_suite.py").write_text(SUITE)
     without = ["-p", "no:cacheprovider", "-p", "no:asyncio", "-p", "no:anyio", "-c", os.devnull]
     done = subprocess.run(

@@ -274,7 +274,7 @@ async def test_file_replaced_while_open_is_detected(path: Path, suffix: str, qui
 
 
 def test_importing_log_interface_does_not_load_sqlite() -> None:
-    script = "import sys, coordinator.log, coordinator.log.base; assert 'apsw' not in sys.modules"
+    script = "import sys, syncpoint.coordinator.log.base; assert 'apsw' not in sys.modules"
     subprocess.run([sys.executable, "-c", script], check=True, cwd=ROOT)
 
 

@@ -4,9 +4,14 @@ from __future__ import annotations
 
 import os
 
-from coordinator import Coordinator
-from participants.kafka import Kafka
-from participants.postgres import PostgreSQL
+try:
+    from syncpoint import Coordinator
+    from syncpoint.kafka import Kafka
+    from syncpoint.postgres import PostgreSQL
+except ModuleNotFoundError:  # 0.1.0
+    from coordinator import Coordinator
+    from participants.kafka import Kafka
+    from participants.postgres import PostgreSQL
 
 ledger = PostgreSQL("ledger", os.environ["LEDGER_URL"])
 events = Kafka("events", os.environ["KAFKA_SERVERS"], mode="outbox", outbox=ledger)

@@ -24,10 +24,14 @@ from typing import Any
 import msgspec
 import psycopg
 
-from coordinator import failpoint
 from syncpoint import Coordinator, Sagas, Settings
+from syncpoint.coordinator.runtime import failpoint
 from syncpoint.postgres import PostgreSQL
-from syncpoint.saga.locks import SagaLock
+
+try:
+    from syncpoint import SagaLock
+except ImportError:  # 0.2.0
+    from syncpoint.saga.locks import SagaLock
 
 HOLD = bool(os.environ.get("DEPOT_HOLD"))
 ACCOUNTS_URL = os.environ["ACCOUNTS_URL"]

@@ -27,7 +27,7 @@ OLDER_PATHS = {
     "syncpoint.participants.kafka.embedded.Brokers",
     "syncpoint.participants.postgres.embedded.EmbeddedServer",
 }
-"""Classes that are public under the paths that `syncpoint._legacy` lists."""
+"""Classes that the manual or a public signature names, but that no public module exports."""
 OLDER_FUNCTIONS = {
     "syncpoint.coordinator.tracing.install",
     "syncpoint.coordinator.transaction.context.current",

@@ -115,7 +115,7 @@ def test_generated_promises_name_their_tests(site: dict[str, str]) -> None:
 
 def test_every_public_module_has_a_page() -> None:
     public = {f"syncpoint.{path.stem}" for path in ROOT.glob("syncpoint/[a-z]*.py")}
-    assert public - {"syncpoint.former"} <= set(MODULES)  # `former` installs import aliases
+    assert public <= set(MODULES)
 
 
 @pytest.mark.parametrize("name", MODULES)

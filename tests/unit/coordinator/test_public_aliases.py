@@ -88,13 +88,6 @@ def test_former_name_is_the_same_object(module: str, former: str, name: str) -> 
     assert getattr(imported, former) is getattr(imported, name)
 
 
-def test_released_kafka_cluster_module_is_importable() -> None:
-    from syncpoint.participants.kafka import cluster
-    from syncpoint.participants.kafka.client.cluster import KafkaCluster
-
-    assert cluster.Cluster is KafkaCluster
-
-
 @pytest.mark.parametrize(
     ("name", "stored"),
     [("IdempotencyKeyConflict", "AnotherRequest"), ("LockTimeout", "LockNotTaken")],
@@ -118,34 +111,6 @@ def test_renamed_exception_can_be_pickled(error: Exception) -> None:
 
 
 @pytest.mark.parametrize(
-    ("module", "package", "name"),
-    [
-        (
-            "syncpoint.coordinator.engine.recovery_rules",
-            "syncpoint.coordinator.engine.recovery",
-            "RecoveryCase",
-        ),
-        ("syncpoint.saga.model", "syncpoint", "State"),
-        ("syncpoint.saga.compensation", "syncpoint", "Unknown"),
-        ("syncpoint.saga.definition.compensation", "syncpoint", "Unknown"),
-        ("syncpoint.saga.listing.summary", "syncpoint", "ListedSaga"),
-        ("syncpoint.participants.postgres.replies", "syncpoint.postgres", "DatabaseUnavailable"),
-        (
-            "syncpoint.participants.postgres.twophase.responses",
-            "syncpoint.postgres",
-            "DatabaseUnavailable",
-        ),
-        ("syncpoint.participants.kafka.connections", "syncpoint.kafka", "KafkaUnavailable"),
-        ("syncpoint.participants.kafka.positions", "syncpoint.kafka", "PositionLost"),
-    ],
-)
-def test_moved_class_loads_from_a_pickle_of_an_earlier_release(
-    module: str, package: str, name: str
-) -> None:
-    assert pickle.loads(f"c{module}\n{name}\n.".encode()) is getattr(import_module(package), name)
-
-
-@pytest.mark.parametrize(
     "tag",
     [
         "syncpoint.coordinator.config:Serve",
@@ -161,10 +126,7 @@ def test_moved_class_loads_from_a_pickle_of_an_earlier_release(
     ],
 )
 def test_renamed_class_keeps_its_type_tag(tag: str) -> None:
-    module, _, name = tag.partition(":")
-    cls = getattr(import_module(module), name)
-    assert find_class(tag) is cls
-    assert name_class(cls) == tag
+    assert name_class(find_class(tag)) == tag
 
 
 def test_saga_state_is_recorded_as_in_0_2_0() -> None:

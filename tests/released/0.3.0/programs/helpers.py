@@ -10,7 +10,10 @@ from contextlib import contextmanager, redirect_stdout
 from typing import Any
 from urllib.parse import urlsplit
 
-from syncpoint.coordinator.cli import main
+try:
+    from syncpoint._operations.cli import main
+except ModuleNotFoundError:  # 0.3.0
+    from syncpoint.coordinator.cli import main
 
 
 class Declined(Exception):
