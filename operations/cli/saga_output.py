@@ -28,8 +28,8 @@ from syncpoint.coordinator.errors import one_line
 from syncpoint.coordinator.runtime.commands import format_command
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.time_format import format_age, format_clock
+from syncpoint.saga.core.deadline import DEADLINE
 from syncpoint.saga.core.model import CHILD_STEP_PREFIX
-from syncpoint.saga.core.protocol import DEADLINE
 from syncpoint.saga.core.status import QUEUED, SLEEPING
 from syncpoint.saga.core.timeline import DeliveryState, FailureGroup, StepLine, Work, WorkState
 from syncpoint.saga.journal.listing import ALL_LRAS, FINAL_STATES, PARKED, SagaSelection

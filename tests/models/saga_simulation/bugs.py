@@ -99,8 +99,8 @@ _original_start_attempt = StepOperation.start_attempt
 
 def _report_before_durable(self: Any) -> None:
     _original_flush(self)
-    if self._appending and isinstance(self._appending[-1], SagaFinished):
-        self._emit(ReportOutcome(self._appending[-1]))
+    if self._appends.is_ending:
+        self._emit(ReportOutcome(self._appends.appending[-1]))
 
 
 _original_flush = SagaStateMachine._flush
@@ -252,8 +252,8 @@ _original_apply_external = SagaStateMachine._apply_external
 
 
 def _deadline_ignores_pivot(self: Any) -> bool:
-    if self.phase is SagaPhase.FORWARD and self._deadline_fired:
-        self._deadline_fired = False
+    if self.phase is SagaPhase.FORWARD and self._deadline.has_fired:
+        self._deadline.has_fired = False
         self._start_compensation(protocol.CompensationCause("Cancelled", "too late"))
         return True
     return False
@@ -335,7 +335,7 @@ _original_next_event = SagaStateMachine._next_deliverable_event
 
 
 def _drops_early_events(self: Any, event: Any) -> None:
-    if not isinstance(event, EventSent) or event.name in self._awaited.values():
+    if not isinstance(event, EventSent) or event.name in self._events.awaited.values():
         _original_apply_external(self, event)
 
 

@@ -16,6 +16,7 @@ from syncpoint.coordinator.log.base import LogIdentity
 from syncpoint.coordinator.log.state import LogState
 from syncpoint.coordinator.model import LogId, MemberId, RunId, SagaStart, TransactionId, id_floor
 from syncpoint.saga.core import interventions
+from syncpoint.saga.core.deadline import DEADLINE
 from syncpoint.saga.core.events import AppendEntry
 from syncpoint.saga.core.interventions import InterventionResult
 from syncpoint.saga.core.model import (
@@ -29,7 +30,6 @@ from syncpoint.saga.core.model import (
     StepId,
     WriterToken,
 )
-from syncpoint.saga.core.protocol import DEADLINE
 from syncpoint.saga.core.state import SagaJournalState
 from syncpoint.saga.journal import codec
 from tests.models.saga_simulation.checker import Checker
