@@ -47,22 +47,18 @@ from ..core.events import (
     RecordCommand,
     SagaCommand,
     StepCommand,
-    StepRejected,
     TimerElapsed,
     VersionCommand,
     VersionResponse,
 )
 from ..core.model import (
     CompensationCause,
-    DeclaredError,
     EventRejected,
     EventValidated,
     ProgressReported,
     StepAbandoned,
     StepFailure,
     StepId,
-    StepPolicy,
-    StepResult,
 )
 from ..log_records import log_saga
 from ..serialization.event_values import EventType
@@ -82,6 +78,7 @@ from ..serialization.values import RecordedByNewerCode, SagaValueTooLarge
 from . import io_detection
 from .context_variables import ContextVariables, SagaContext
 from .loop import DeterministicLoop
+from .responses import RecordedStep, ResponseDecoder
 
 _T = TypeVar("_T")
 
@@ -125,8 +122,7 @@ class FunctionRunner(DeterministicLoop):
         """The step calls made, to detect one that is stored in a variable and never awaited."""
         self._saga = saga
         self._arguments = arguments
-        self._seen_values = [arguments]
-        """The stored values whose secrets an exception's message could quote."""
+        self._responses = ResponseDecoder(arguments)
         self.saga_id = run
         """The saga's id, for log records."""
         self._run_id = run
@@ -135,16 +131,12 @@ class FunctionRunner(DeterministicLoop):
         self._waiting: dict[StepId, _ResponseFuture] = {}
         self._listening: dict[StepId, _EventFuture] = {}
         self._occurrences: dict[str, int] = {}
-        self._error_codecs: dict[str, DeclaredErrorCodec] = {}
         self._versions: dict[str, int] = {}
         self._random: Random | None = None
         self._has_warned = False
         self._is_cancelled = False
         self._activations = 0
         self._refusals = 0
-        self._newer_code_error: RecordedByNewerCode | None = None
-        self._unrecorded_use = ""
-        """Describes the first use of a part of a declared error that the journal lacks."""
 
     # Used by the engine.
 
@@ -239,16 +231,16 @@ class FunctionRunner(DeterministicLoop):
             self.outcome = self._to_outcome(error)
         except SystemExit:  # escapes the loop, although its task has also stored it
             return self._activate()
-        if self._unrecorded_use:  # even if the function has caught the exception
+        if self._responses.unrecorded_use:  # even if the function has caught the exception
             self.drop()
-            raise TransactionError(self._unrecorded_use)
+            raise TransactionError(self._responses.unrecorded_use)
         commands = self.commands
         self.commands = []
-        if self.outcome is not None or self.io_violation or self._newer_code_error:
+        if self.outcome is not None or self.io_violation or self._responses.newer_code_error:
             self._is_cancelled = isinstance(self.outcome, FunctionRaised)  # its other tasks end too
             self.drop()
-        if self._newer_code_error is not None:  # even if the function has caught it
-            raise self._newer_code_error
+        if self._responses.newer_code_error is not None:  # even if the function has caught it
+            raise self._responses.newer_code_error
         if self.io_violation:  # even if the function has caught the exception
             raise TransactionError(self.io_violation)
         return commands
@@ -257,7 +249,7 @@ class FunctionRunner(DeterministicLoop):
         """Return the function's outcome if it has ended and no step is outstanding, or None."""
         main = self._main
         assert main is not None
-        if self._newer_code_error is not None:
+        if self._responses.newer_code_error is not None:
             return None
         if not main.done():
             if self._waiting or self._listening or self.has_timers:
@@ -297,13 +289,13 @@ class FunctionRunner(DeterministicLoop):
 
     def _to_outcome(self, error: BaseException) -> FunctionRaised:
         """Classify the exception that ended the function, and capture its traceback."""
-        self._report_unrecorded(explain_type_error(unwrap_group(error)))
+        self._responses.report_unrecorded(explain_type_error(unwrap_group(error)))
         place = format_user_locations(error, self._saga.function.__module__ or "")
         fields = {"error": type(error).__name__, "place": place}
         message = "its function raised {error} at {place}"
         log_saga(logging.INFO, "raised", self.saga_id, self._run_id, message, **fields)
-        self.traceback = capture_traceback(error, *self._seen_values, with_message=True)
-        codecs = {**self._error_codecs, "": self._saga.error_codec}
+        self.traceback = capture_traceback(error, *self._responses.seen_values, with_message=True)
+        codecs = {**self._responses.error_codecs, "": self._saga.error_codec}
         cause = to_cause(error, codecs.items())
         if OversizedCommand in map(type, self.commands):  # declaring the error would not help
             return FunctionRaised(cause, parks=True, place=place)
@@ -339,24 +331,9 @@ class FunctionRunner(DeterministicLoop):
         command = StepCommand(
             key, step.name, arguments, step.policy, self.missing_await, context, undeclared
         )
-        self._seen_values.append(arguments)
-        match await self._issue(key, command, StepCall(step.name, digest)):
-            case StepResult(value):
-                self._seen_values.append(value)
-                try:
-                    return step.result_codec.decode(value)
-                except RecordedByNewerCode as error:
-                    self._newer_code_error = error
-                    raise
-            case DeclaredError(value):
-                self._error_codecs[step.name] = step.error_codec
-                raise step.error_codec.decode(value, self._report_unrecorded)
-            case StepFailure(error, message):
-                raise StepFailed(error, message)
-            case StepRejected(reason):
-                raise ConfigurationError(reason)
-            case other:
-                raise ProtocolError(f"{key} was answered {other}")
+        self._responses.seen_values.append(arguments)
+        response = await self._issue(key, command, StepCall(step.name, digest))
+        return self._responses.decode_step(step, key, response)
 
     async def version(self, name: str, newest: int) -> int:
         """Return the code version that this run follows at every check with this name."""
@@ -387,8 +364,8 @@ class FunctionRunner(DeterministicLoop):
             try:
                 return self._read_event(delivered, expected)
             except UnknownToThisCode as error:
-                self._newer_code_error = RecordedByNewerCode(f"event {name}", error)
-                raise self._newer_code_error from error
+                self._responses.newer_code_error = RecordedByNewerCode(f"event {name}", error)
+                raise self._responses.newer_code_error from error
             except CodecError as error:
                 message = "event {event} was rejected because its value is invalid"
                 log_saga(
@@ -397,11 +374,7 @@ class FunctionRunner(DeterministicLoop):
                 self.commands.append(RecordCommand(EventRejected(delivered.sent, str(error))))
 
     def _read_event(self, delivered: EventDelivered, expected: EventType) -> Any:
-        if isinstance(delivered.outcome, EventValidated):
-            self._seen_values.append(delivered.outcome.value)
-            return expected.codec.decode(delivered.outcome.value)
-        value, validated = expected.read(delivered.value, delivered.awaited_schema)
-        self._seen_values.append(validated or delivered.value)
+        value, validated = self._responses.decode_event(delivered, expected)
         if validated is not None:
             self.commands.append(RecordCommand(EventValidated(delivered.sent, validated)))
         return value
@@ -434,9 +407,6 @@ class FunctionRunner(DeterministicLoop):
         if self._listening.pop(key, None) is not None:
             self.commands.append(AbandonCommand(key))
 
-    def _report_unrecorded(self, reason: str) -> None:
-        self._unrecorded_use = self._unrecorded_use or reason
-
     def _next_occurrence(self, call: str) -> int:
         """Count a call, and return the number of equal calls before it."""
         occurrence = self._occurrences[call] = self._occurrences.get(call, -1) + 1
@@ -461,13 +431,6 @@ class FunctionRunner(DeterministicLoop):
         if self._random is None:
             self._random = Random(self._run_id)
         return self._random
-
-
-class RecordedStep(RecordedFunction):
-    """A step, with the options that the replay of a call to it needs."""
-
-    policy: StepPolicy
-    error_codec: DeclaredErrorCodec
 
 
 class RecordedSaga(RecordedFunction):
