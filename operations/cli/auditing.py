@@ -35,9 +35,7 @@ from ..server.shared_audit import ClusterAuditLog
 from .identity import acting_as, command_source, terminal_principal
 from .loader import (
     ConfigOptions,
-    find_state_directory,
     load_default_serve_config,
-    load_for_copy,
     load_tokens,
     run_with_log,
     try_with_log,
@@ -85,6 +83,26 @@ class Recording(Enum):
     """After the action, which writes the lines to the state directory itself."""
 
 
+class AuditContext(msgspec.Struct, frozen=True):
+    """Where a command's tokens and audit log are.
+
+    Attributes:
+        serve: The daemon's settings, with its state directory.
+        token_log_url: The decision log that has the shared tokens before the command runs.
+        audit_log_url: The decision log that receives the command's audit lines.
+        requires_token: The value of `require_cli_token`.
+    """
+
+    serve: ServerConfig
+    token_log_url: str
+    audit_log_url: str
+    requires_token: bool
+
+
+ContextLoader = Callable[[Mapping[str, Any]], AuditContext]
+"""A function that returns the context for a command's arguments."""
+
+
 class AuditedAction(msgspec.Struct, frozen=True):
     """How a command is audited; see `audited`."""
 
@@ -92,6 +110,25 @@ class AuditedAction(msgspec.Struct, frozen=True):
     role: Role
     target: Sequence[str]
     recording: Recording
+    load_context: ContextLoader
+    creates_first_admin: bool
+
+
+def load_daemon_context(arguments: Mapping[str, Any]) -> AuditContext:
+    """Load the context from the argument `options`, which may have both `--app` and `--config`.
+
+    With only `--app`, `require_cli_token` is read from `SYNCPOINT_CONFIG` or `./syncpoint.toml`.
+    """
+    options: ConfigOptions = arguments["options"]
+    coordinator, serve = options.load_for_command()
+    has_file = options.config or not options.application
+    requires_token = (serve if has_file else load_default_serve_config()).require_cli_token
+    return AuditContext(serve, coordinator.log_url, coordinator.log_url, requires_token)
+
+
+def _load_context(arguments: Mapping[str, Any]) -> AuditContext:
+    arguments["options"].require_one_source()
+    return load_daemon_context(arguments)
 
 
 def set_outcome(text: str, targets: Sequence[str] = ()) -> None:
@@ -105,10 +142,12 @@ def audited(
     *,
     target: Sequence[str] = (),
     recording: Recording = Recording.REQUIRED,
+    load_context: ContextLoader = _load_context,
+    creates_first_admin: bool = False,
 ) -> Callable[[_Command], _Command]:
     """Add `--token` to a command, check the role before it runs, and record it in the audit log.
 
-    The command's parameters `options`, `reason` and `dry_run` are used if it has them.
+    The command's parameters `reason` and `dry_run` are used if it has them.
     A dry run needs the role but is not recorded.
 
     Args:
@@ -116,8 +155,12 @@ def audited(
         role: The role that a token must have.
         target: The names of the parameters that identify what the command acts on.
         recording: When the lines reach the decision log.
+        load_context: Finds the tokens and the audit log. By default, it uses the parameter
+            `options`, which must have only one of `--app` and `--config`.
+        creates_first_admin: Require no token while there is no `admin` token, even with
+            `require_cli_token`. There would be no other way to get the first one.
     """
-    spec = AuditedAction(action, role, target, recording)
+    spec = AuditedAction(action, role, target, recording, load_context, creates_first_admin)
 
     def decorate(command: _Command) -> _Command:
         signature = inspect.signature(command, eval_str=True)
@@ -155,25 +198,12 @@ def _run_audited(
     """Check the caller's role, run `body` and audit it. The last of `outcomes` is its outcome."""
     reason = "" if arguments.get("reason") is None else parse_reason(arguments["reason"])
     target = " ".join(str(arguments[name]) for name in action.target if arguments[name] is not None)
-    options: ConfigOptions | None = arguments.get("options")
-    if options is None:  # `log copy` takes URLs instead of a configuration
-        url_before = arguments["source"]
-        url_after = arguments["target"]
-        serve, directory = load_for_copy(url_before, url_after)
-        folder = find_state_directory(url_before, serve, directory)
-        serve = msgspec.structs.replace(serve, folder=folder)
-    else:
-        if action.recording is not Recording.BY_COMMAND:  # only `token` takes both options
-            options.require_one_source()
-        coordinator, serve = options.load_for_command()
-        url_before = url_after = coordinator.log_url
-    has_file = options is not None and (options.config or not options.application)
-    is_required = (serve if has_file else load_default_serve_config()).require_cli_token
-    principal = _authorize(token, action, serve, url_before, is_required=is_required)
+    context = action.load_context(arguments)
+    principal = _authorize(token, action, context)
     with acting_as(principal):
         if arguments.get("dry_run"):
             return body()
-        recorder = _Recorder(action, principal, serve.folder, url_after)
+        recorder = _Recorder(action, principal, context.serve.folder, context.audit_log_url)
         recorder.announce(target, reason)
         try:
             code = body()
@@ -187,26 +217,22 @@ def _run_audited(
         return code
 
 
-def _authorize(
-    text: str | None, action: AuditedAction, serve: ServerConfig, url: str, *, is_required: bool
-) -> Principal:
+def _authorize(text: str | None, action: AuditedAction, context: AuditContext) -> Principal:
     """Return the owner of the token `text`, or the local user if there is none.
 
-    The first `admin` token can be created without a token even with `require_cli_token`. With
-    `--app`, that setting is read from `SYNCPOINT_CONFIG` or `./syncpoint.toml`. A machine other
-    than the daemon's knows only the tokens shared through the decision log.
+    A machine other than the daemon's knows only the tokens shared through the decision log.
 
     Raises:
         ConfigurationError: The token is invalid, lacks the role, or is required and missing.
     """
     text = (text or "").strip()
-    if not text and not is_required:
+    if not text and not context.requires_token:
         return terminal_principal()
-    tokens, problem = load_tokens(serve, url)
+    tokens, problem = load_tokens(context.serve, context.token_log_url)
     if not text:
         has_admin = any(token.role is Role.ADMIN and not token.expired for token in tokens)
-        if action.name == "create token" and not has_admin and not problem:
-            return terminal_principal()  # there would be no way to get the first token
+        if action.creates_first_admin and not has_admin and not problem:
+            return terminal_principal()
         raise ConfigurationError(
             f"this command needs a token with the role {action.role}, because `require_cli_token` "
             "is set in the table [serve]: set SYNCPOINT_CLI_TOKEN, or give --token"

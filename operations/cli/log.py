@@ -10,13 +10,13 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import AsyncExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from syncpoint._console import (
     ExitCode,
@@ -55,8 +55,14 @@ from syncpoint.coordinator.stores.postgresql.url import PostgresURL
 from syncpoint.coordinator.time_format import format_clock
 
 from ..admin.roles import Role
-from .auditing import Recording, audited
-from .loader import ConfigOptions, moving_state_directory
+from .auditing import AuditContext, Recording, audited
+from .loader import (
+    ConfigOptions,
+    find_state_directory,
+    load_default_serve_config,
+    load_for_copy,
+    moving_state_directory,
+)
 from .options import CommonOptions, command
 
 if TYPE_CHECKING:
@@ -145,8 +151,17 @@ async def _create_tables(location: PostgresURL, script: str) -> None:
         session.close()
 
 
+def _load_copy_context(arguments: Mapping[str, Any]) -> AuditContext:
+    """Take the tokens from the old log of `copy`, and audit the command in the new one."""
+    source = arguments["source"]
+    target = arguments["target"]
+    serve, directory = load_for_copy(source, target)
+    serve = replace(serve, folder=find_state_directory(source, serve, directory))
+    return AuditContext(serve, source, target, load_default_serve_config().require_cli_token)
+
+
 @command(app)
-@audited("copy-log", Role.ADMIN, recording=Recording.AFTERWARDS)
+@audited("copy-log", Role.ADMIN, recording=Recording.AFTERWARDS, load_context=_load_copy_context)
 def copy(
     source: Annotated[str, typer.Argument(metavar="FROM", help="The URL of the current log.")],
     target: Annotated[str, typer.Argument(metavar="TO", help="The URL of an empty destination.")],

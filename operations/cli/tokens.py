@@ -23,7 +23,7 @@ from ..server.access.state_dir import StateDirectory
 from ..server.access.tokens import USER_PREFIX, AccessToken, describe_start_limit
 from ..server.shared_audit import CAPACITY, ClusterAuditLog
 from .audit import load_audit_log, print_note
-from .auditing import Recording, audited
+from .auditing import Recording, audited, load_daemon_context
 from .identity import terminal_principal
 from .loader import ConfigOptions, try_read_shared_access, try_with_log
 from .options import CommonOptions, command
@@ -32,7 +32,13 @@ app = typer.Typer()
 
 
 @command(app)
-@audited("create token", Role.ADMIN, recording=Recording.BY_COMMAND)
+@audited(
+    "create token",
+    Role.ADMIN,
+    recording=Recording.BY_COMMAND,
+    load_context=load_daemon_context,
+    creates_first_admin=True,
+)
 def create(
     name: Annotated[
         str, typer.Argument(metavar="NAME", help="The name of its owner, for the audit log.")
@@ -100,7 +106,9 @@ def list_tokens(options: CommonOptions) -> int:
 
 
 @command(app)
-@audited("revoke token", Role.ADMIN, recording=Recording.BY_COMMAND)
+@audited(
+    "revoke token", Role.ADMIN, recording=Recording.BY_COMMAND, load_context=load_daemon_context
+)
 def revoke(
     name: Annotated[
         str,
