@@ -159,8 +159,7 @@ class SessionCheckpoint:
         self._state = SessionState.of(session)
         abort = self._state.abort
         self._has_read = has_read or (abort is not None and abort.has_read)
-        if inherited is not None and inherited.has_lost_settings:
-            _reject(transaction, _LOST_SETTINGS)
+        _require_settings(transaction, inherited)
         if abort is not None:
             is_retry = inherited is not None and inherited.retried_name == _get_name(transaction)
             self._reject_incomplete_retry(transaction, abort, is_retry=is_retry)
@@ -391,7 +390,11 @@ def is_retry_without_changes(session: Session) -> bool:
 def reject_lost_settings(transaction: Transaction, session: Session) -> None:
     """Raise and abort if an earlier call has ended settings that could not be read."""
     root = session.get_transaction() or sqlalchemy_compat.get_ended_block(session)
-    if root is not None and RootState.of(root).has_lost_settings:
+    _require_settings(transaction, None if root is None else RootState.of(root))
+
+
+def _require_settings(transaction: Transaction, state: RootState | None) -> None:
+    if state is not None and state.has_lost_settings:
         _reject(transaction, _LOST_SETTINGS)
 
 

@@ -1,4 +1,4 @@
-"""Run a hook before those public methods of a session that fire no event."""
+"""Run a hook before or around those public methods of a session that fire no event."""
 
 from __future__ import annotations
 
@@ -19,10 +19,28 @@ def call_before(
 
     The hook of `begin` also receives that method's argument `nested`.
     """
+    _replace_methods(target, hooks, _call_with_hook)
+
+
+def call_around(session: Session, hooks: Mapping[str, Callable[..., object]]) -> None:
+    """Replace each named method by a hook, which receives the session and the call to make."""
+    _replace_methods(session, hooks, _call_through_hook)
+
+
+def _replace_methods(
+    target: object, hooks: Mapping[str, Callable[..., object]], call: Callable[..., Any]
+) -> None:
     attributes = vars(target)
     reference = ref(target)  # a strong one would delay the checkin of an abandoned session
     for name in hooks.keys() - attributes:
-        attributes[name] = partial(_call_with_hook, reference, hooks[name], name)
+        attributes[name] = partial(call, reference, hooks[name], name)
+
+
+def _call_through_hook(
+    reference: ref[Any], hook: Callable[..., object], name: str, /, *args: Any, **options: Any
+) -> Any:
+    target = reference()
+    return hook(target, partial(getattr(type(target), name), target, *args, **options))
 
 
 def _call_with_hook(

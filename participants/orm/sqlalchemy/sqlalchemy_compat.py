@@ -247,34 +247,15 @@ def set_default_options(root: SessionTransaction, get: Callable[[Any], dict[str,
     vars(root)["_connection_for_bind"] = acquire_with_defaults
 
 
-def call_around_delete(
-    session: Session, before: Callable[[Any], object], after: Callable[[Any], object]
-) -> None:
-    """Follow `delete()`, which fires no event.
-
-    `before` receives the session, and `after` the state of each object that was marked as deleted.
-    """
-    reference = ref(session)
-    for name in ("delete", "delete_all"):
-        if hasattr(session, name):
-            vars(session).setdefault(name, partial(_delete, reference, before, after, name))
-
-
-def _delete(
-    reference: Callable[[], Any],
-    before: Callable[[Any], object],
-    after: Callable[[Any], object],
-    name: str,
-    /,
-    *args: Any,
-    **options: Any,
-) -> None:
-    session = reference()
-    before(session)
+def observe_deletions(
+    session: Session, delete: Callable[[], Any], observe: Callable[[Any], object]
+) -> Any:
+    """Call `delete`, and pass the state of each object that it marks as deleted to `observe`."""
     count = len(session._deleted)
-    getattr(type(session), name)(session, *args, **options)
+    result = delete()
     for state in islice(reversed(session._deleted), max(len(session._deleted) - count, 0)):
-        after(state)
+        observe(state)
+    return result
 
 
 def replace_get(session: Session, get: Callable[..., Any]) -> None:
