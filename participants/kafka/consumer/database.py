@@ -14,6 +14,7 @@ from syncpoint.coordinator.transaction.transaction import RunningTransaction, as
 
 from ..outbox.consumer_tables import TABLES, describe_fix
 from ..outbox.outbox import Outbox, fetch_rows
+from ..outbox.planner import SET_INDEX_SCAN
 from .failures import ClientFailed
 from .positions import PositionChanged
 
@@ -23,10 +24,9 @@ _UNDEFINED_TABLE = "42P01"
 _LOCK_NOT_AVAILABLE = "55P03"
 _QUERY_CANCELED = "57014"
 
-# A plan that was cached for a small table must use the index too.
 _SET_UP = (
     "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = '200ms'; "
-    "SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL jit = off"
+    + SET_INDEX_SCAN
 )
 _LOCATE = """
 SELECT relnamespace::regnamespace::text, current_setting('role')

@@ -28,6 +28,7 @@ from syncpoint.coordinator.transaction.retries import backoff_delay
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
 from ..outbox.consumer_tables import OF_GROUP, REQUEST_TABLE, RETRY_REQUESTS
+from ..outbox.planner import SET_INDEX_SCAN
 from .database import ConsumerDatabase
 from .positions import PositionChanged
 
@@ -131,9 +132,9 @@ SELECT true"""
 
 # A serializable read could abort the application's transactions, and a wait for a migration's lock
 # would occupy a connection that commits need.
-_SET_UP_POLL = """
+_SET_UP_POLL = f"""
 SET TRANSACTION ISOLATION LEVEL READ COMMITTED, READ ONLY; SET LOCAL lock_timeout = '100ms';
-SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL jit = off;"""
+{SET_INDEX_SCAN}"""
 _SET_ROLE = "SELECT WHERE set_config('role', {role}, true) IS NULL;"  # adds no row to the result
 _CHECK_ACCESS = "SELECT 1 WHERE " + " AND ".join(
     f"has_table_privilege(to_regclass({{table}}), '{privilege}')"

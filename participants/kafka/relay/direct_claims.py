@@ -21,7 +21,6 @@ import msgspec
 from syncpoint.coordinator.stores.postgresql.quoting import escape_literal, int_array_literal
 
 from ..outbox.outbox import (
-    PLANNER_SETTINGS,
     ROW_COLUMNS,
     SELECT_ROWS,
     TABLE,
@@ -30,6 +29,7 @@ from ..outbox.outbox import (
     fetch_rows,
     parse_rows,
 )
+from ..outbox.planner import PLANNER_SETTINGS
 from .direct_protocol import RoundIntent, RoundProducer
 from .intents import DELETE_WITH_ROWS, DIRECT_LOG, IS_LEASED, intent_participant
 from .probe import ProbeTarget

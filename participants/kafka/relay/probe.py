@@ -19,6 +19,7 @@ from syncpoint.coordinator.stores.postgresql.quoting import (
 )
 
 from ..outbox.outbox import TABLE, Outbox, fetch_rows
+from ..outbox.planner import SET_ORDERED_SCAN
 from .intents import IS_LEASED, intent_participant
 from .outbox_floor import MIN_ID, SOURCE, OutboxFloor
 
@@ -38,8 +39,7 @@ SELECT convert_to(nspname, 'UTF8'), pg_class.oid::bigint,
 _MEASURE = """
 SET TRANSACTION ISOLATION LEVEL READ COMMITTED, READ ONLY;
 SET LOCAL lock_timeout = '100ms';
-SET LOCAL enable_sort = off;
-SET LOCAL jit = off;
+{set_ordered_scan}
 SELECT count(*), coalesce(sum(size), 0), coalesce(min(id), 0)
   FROM (SELECT id, coalesce(octet_length(key), 0) + coalesce(octet_length(value), 0) AS size
           FROM {table} WHERE participant = {participant} AND id >= '{floor:d}'
@@ -124,6 +124,7 @@ class OutboxProbe:
             **self._build_target(schema, table_oid, sequence_oid)._asdict(),
             participant=escape_literal(self._outbox.name),
             intent=escape_literal(intent_participant(self._outbox.name)),
+            set_ordered_scan=SET_ORDERED_SCAN,
             is_leased=IS_LEASED,
             rows=rows_max,
         )

@@ -41,13 +41,13 @@ from ..outbox.outbox import (
     LOCK,
     OTHER_TABLES_FIX,
     PEEK,
-    PLANNER_SETTINGS,
     SELECT_BY_ID,
     OutboxRow,
     describe_other_tables,
     fetch_rows,
     parse_rows,
 )
+from ..outbox.planner import PLANNER_SETTINGS
 from ..participant import Kafka
 from ..producer.records import DefaultLimit
 from . import standby

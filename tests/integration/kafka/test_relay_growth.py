@@ -12,6 +12,7 @@ import pytest
 from syncpoint.kafka import Relay
 from syncpoint.participants.kafka.outbox import outbox
 from syncpoint.participants.kafka.outbox.outbox import fetch_rows
+from syncpoint.participants.kafka.outbox.planner import PLANNER_SETTINGS
 from syncpoint.participants.kafka.producer.records import Batch
 from syncpoint.participants.kafka.relay import commits, intents, outbox_floor, probe, rounds, waits
 from tests.support.marks import long
@@ -130,7 +131,7 @@ def test_search_does_not_compare_each_row_with_each_waiting_topic(database):
         held = {"topics": [f"tenant-{number}" for number in range(count)], "ids": [2] * count}
         parameters = {"participant": "events", "floor": 0, "rows": 500, "bytes": 10**6, **held}
         with psycopg.connect(database) as connection:
-            connection.execute(f"SELECT {outbox.PLANNER_SETTINGS}")
+            connection.execute(f"SELECT {PLANNER_SETTINGS}")
             assert [row[0] for row in connection.execute(outbox.PEEK, parameters)] == [1]
             explain = f"EXPLAIN (ANALYZE, FORMAT JSON) {outbox.PEEK}"
             return count_rows(connection.execute(explain, parameters).fetchone()[0][0]["Plan"])
