@@ -21,6 +21,7 @@ from syncpoint.saga.definition.step import StepFunction
 from syncpoint.saga.replay_check import ReplayReport, check_unfinished
 from syncpoint.saga.serialization.signature import UserFunction, get_definition
 from syncpoint.saga.worker.child_sagas.child_calls import ChildCall
+from syncpoint.saga.worker.starter import SagaStarter
 from syncpoint.saga.worker.steps.step_context import NULL_RESULT, current_coordinator, current_step
 
 from ..coordinator import Coordinator
@@ -103,6 +104,7 @@ def _substitute(declared: RemoteSaga) -> Iterator[StepFunction[..., Any, Any]]:
     remote = get_definition(declared)
     assert isinstance(remote, RemoteDefinition)
     starter = remote.starter
+    assert isinstance(starter, SagaStarter)
     registry = starter.runtime.registry
     name = remote.full_name
     if remote.substitute is not None:  # an enclosing block has defined it

@@ -21,7 +21,6 @@ from ..coordinator import Coordinator
 from ..errors import ConfigurationError
 from ..model import RunId
 from ..sanitize import get_error_message
-from .clock import FakeWorkerClock
 
 DEFAULT_MAX_ATTEMPTS = 25
 MAX_BACKOFF_SECONDS = 0.04
@@ -107,7 +106,7 @@ class _RetryLimiter(RetryObserver):
         engine, driver = self._find_saga(run)
         if self._max_attempts is None or engine is None or driver is None:
             return seconds
-        if isinstance(engine.clock, FakeWorkerClock):
+        if engine.clock.substitute is not None:
             return seconds
         has_default_attempts = (
             call.operation is OperationKind.STEP
@@ -216,8 +215,8 @@ class _LenientRetryLimiter(_RetryLimiter):
         engine, _ = self._find_saga(run)
         if (
             engine is not None
-            and isinstance(engine.clock, FakeWorkerClock)
-            and not engine.has_waiters
+            and engine.clock.substitute is not None
+            and not engine.outcomes.waiters
         ):
             # The test moves the clock itself, so these retries end with its `advance`.
             self._first_failures.pop((run, call.started.step, call.operation), None)

@@ -20,17 +20,25 @@ class CancellableTimer(Protocol):
 
 
 class WorkerClock:
-    """The system clock. All methods are called on the coordinator's event loop."""
+    """The system clock, or a test's substitute. Used on the coordinator's event loop.
 
-    source: Callable[[], int] | None = None
-    """The time as checked against the servers, set when a coordinator opens."""
+    Attributes:
+        source: Returns the system time. An open coordinator checks that against its servers.
+        substitute: The clock of a test, which then answers every call.
+    """
+
+    def __init__(self) -> None:
+        self.source: Callable[[], int] = now_ms
+        self.substitute: WorkerClock | None = None
 
     def now_ms(self) -> int:
         """Return the current time in milliseconds since the epoch."""
-        return now_ms() if self.source is None else self.source()
+        return self.source() if self.substitute is None else self.substitute.now_ms()
 
     def dated(self, run: RunId) -> RunId:
         """Return a new run id, with its timestamp moved back if it is ahead of this clock."""
+        if self.substitute is not None:
+            return self.substitute.dated(run)
         present_ms = self.now_ms()
         if id_time_ms(TransactionId(run)) - present_ms <= TOLERANCE_MS:
             return run
@@ -38,9 +46,11 @@ class WorkerClock:
 
     def call_at(self, due_ms: int, callback: Callable[[], object]) -> CancellableTimer:
         """Call `callback` at `due_ms`, in milliseconds since the epoch."""
+        if self.substitute is not None:
+            return self.substitute.call_at(due_ms, callback)
         seconds = max(due_ms - self.now_ms(), 0) / 1000
         return asyncio.get_running_loop().call_later(seconds, callback)
 
     async def pause(self, seconds: float) -> None:
         """Wait between two attempts of a step."""
-        await asyncio.sleep(seconds)
+        await (asyncio.sleep if self.substitute is None else self.substitute.pause)(seconds)

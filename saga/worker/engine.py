@@ -15,14 +15,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import LogUnavailable, TransactionError
-from syncpoint.coordinator.locks.waiters import get_waiters
 from syncpoint.coordinator.log.journal import SagaRun
 from syncpoint.coordinator.log.space import SpaceMonitor
 from syncpoint.coordinator.members.base import SagaWorker
@@ -32,11 +30,10 @@ from syncpoint.coordinator.runtime.log_setup import emit
 from syncpoint.coordinator.runtime.scheduling import (
     bind_clock,
     run_background_job,
-    stop_tasks,
     wait_with_timeout,
 )
 
-from ..core.model import UNLOADED, JournalEntry, SagaFinished
+from ..core.model import UNLOADED, JournalEntry
 from ..core.protocol import SagaPhase
 from ..definition.saga import SagaDefinition
 from ..journal import codec
@@ -61,13 +58,15 @@ from .discovery.queue import MAX_BATCH, WorkQueue
 from .discovery.scanner import SagaScanner
 from .discovery.scheduler import Scheduler
 from .discovery.takeovers import ParkedTimers, SagaTakeovers
-from .discovery.watch_list import Block, Handover, WatchList
+from .discovery.watch_list import Block, WatchList
 from .driver import PARKED_REASON, SagaDriver
 from .event_delivery import HeldDeliveries
 from .locks import release_ended_saga_locks
+from .outcomes import OutcomeWaiters
 from .polling import EVENT_POLL_INTERVAL, next_poll_delay, run_in_batches
 from .row_waits import RowWaits
 from .steps.executor import StepExecutor, logger
+from .tasks import WorkerTasks
 
 START_CONCURRENCY = 256
 """Starts that are sent to the log at a time, so that its requests do not time out in a burst."""
@@ -101,12 +100,14 @@ class SagaEngine:
         self.transactions = coordinator._require_engine()
         log = self.transactions.log
         self.journal = with_payload_codec(log, coordinator._payloads)
+        self.clock = clock
+        self.tasks = WorkerTasks()
+        self.outcomes = OutcomeWaiters(self.transactions, self.tasks)
+        self.drivers: dict[RunId, SagaDriver] = {}
+        self.watched = WatchList()
         self.threads = SagaThreadPool(self.transactions.settings.saga_threads)
         self.executor = StepExecutor(self, coordinator, registry, clock)
-        self.clock = clock
-        self.drivers: dict[RunId, SagaDriver] = {}
         self._has_new_driver = asyncio.Event()
-        self.watched = WatchList()
         self.scanner = SagaScanner(self, registry)
         self.takeovers = SagaTakeovers(self, registry)
         self.scheduler = Scheduler(self, registry, coordinator._payloads)
@@ -123,13 +124,9 @@ class SagaEngine:
         self.registry = registry
         self._services = registry.services
         self._variables = registry.context_variables
-        self.waiters: dict[RunId, list[asyncio.Future[SagaFinished | None]]] = {}
         self._event_poll_delay = EVENT_POLL_INTERVAL
         self._lock_rounds_to_skip = 0
         self._space_monitor = SpaceMonitor()
-        self.is_closing = False
-        self._background: list[asyncio.Task[None]] = []
-        self._stop_error: BaseException | None = None
         self._definitions: Sequence[RecordedFunction] = ()
         self._code = ""
         self._start_slots = asyncio.Semaphore(START_CONCURRENCY)
@@ -138,7 +135,7 @@ class SagaEngine:
 
     def start(self) -> None:
         """Start the background tasks. Idempotent."""
-        if self._background:
+        if self.tasks.running:
             return
         interval = self.transactions.settings.sweep_interval
         run_job = partial(run_background_job, expected=(LogUnavailable,))  # scans report an outage
@@ -162,39 +159,28 @@ class SagaEngine:
             ),
             SagaCensusJob(self, self.registry.functions).run(),
         ]
-        self._background = [*map(asyncio.create_task, jobs), self.scheduler.start()]
+        self.tasks.running += [*map(asyncio.create_task, jobs), self.scheduler.start()]
 
     async def drain(self) -> None:
         """Let running steps end within the drain timeout. Call `abort` afterwards."""
-        self.is_closing = True
         # First, so that no scan or claim adds a driver while the others drain.
-        await stop_tasks(self._background)
+        await self.tasks.close()
         drivers = list(self.drivers.values())
         if drivers:
             draining = [asyncio.create_task(driver.drain()) for driver in drivers]
             await asyncio.wait(draining, timeout=self.transactions.settings.drain_timeout)
             for task in draining:
                 task.cancel()
-        if self._stop_error is None:
+        if self.tasks.stop_error is None:
             await self.takeovers.close_notes()
 
     def abort(self, error: BaseException) -> None:
         """Stop immediately, and raise `error` in every caller that waits for a saga."""
-        self._stop_error = error
-        self.is_closing = True
+        self.tasks.abort(error)
         self.takeovers.drop_suspects()
-        for task in self._background:
-            task.cancel()
         for driver in list(self.drivers.values()):
             driver.drop()
-        for waiter in [future for waiters in self.waiters.values() for future in waiters]:
-            if not waiter.done():
-                waiter.set_exception(error)
-
-    def raise_if_stopped(self) -> None:
-        """Raise the error that was passed to `abort`, if any."""
-        if self._stop_error is not None:
-            raise self._stop_error
+        self.outcomes.abort(error)
 
     # Sagas that run in this process.
 
@@ -214,7 +200,7 @@ class SagaEngine:
         timeout = self.transactions.settings.timeout
         queued_at = clock()
         async with self._start_slots:
-            self.raise_if_stopped()
+            self.tasks.raise_if_stopped()
             seconds = timeout
             if self._start_timed_out:
                 seconds -= clock() - max(queued_at, self._start_confirmed_at)
@@ -232,7 +218,7 @@ class SagaEngine:
             try:
                 stored = await wait_with_timeout(started, seconds, give_up, parts=TIMEOUT_PARTS)
             except BaseException:
-                self.schedule_retake(start.run)  # the write may still be applied
+                self.watched.schedule_retake(start.run)  # the write may still be applied
                 raise
             self._start_timed_out = False
             self._start_confirmed_at = clock()
@@ -241,7 +227,7 @@ class SagaEngine:
     async def enqueue(self, start: SagaStart) -> SagaStart:
         """Enqueue a saga unless its id is in use, and return the start record under that id."""
         async with self._start_slots:
-            self.raise_if_stopped()
+            self.tasks.raise_if_stopped()
             stored = await write_start(self.journal, start, self.transactions.settings.timeout)
         if stored.run == start.run:
             self.queue.on_enqueued(start)
@@ -261,7 +247,7 @@ class SagaEngine:
             self.mark_blocked(saga_run.start.saga, run, len(entries), str(error))
             return
         if body.is_input and (valid := self.queue.validate(saga_run, entries)):
-            self.spawn(self.queue.record_validation(saga_run, entries, valid))
+            self.tasks.spawn(self.queue.record_validation(saga_run, entries, valid))
             return
         context.warn_if_incomplete()
         driver = self.drivers[run] = SagaDriver(self, saga_run.start, saga, context, body)
@@ -278,27 +264,13 @@ class SagaEngine:
 
     def drive_when_started(self, saga: str) -> None:
         """Drive, without waiting for a scan, a saga that a local commit may have started."""
-        self.spawn(self._drive_if_new(saga))
-
-    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Run a coroutine in a task that is cancelled when the engine stops."""
-        task = asyncio.get_running_loop().create_task(coroutine)
-        self._background.append(task)
-        task.add_done_callback(self._background.remove)
-        return task
+        self.tasks.spawn(self._drive_if_new(saga))
 
     async def _drive_if_new(self, saga: str) -> None:
         with suppress(LogUnavailable):  # the next scan finds it
             saga_run = await self.journal.find_saga(saga)
             if saga_run is not None and not saga_run.entries:
                 self.drive(saga_run, [])
-
-    def on_saga_finished(self, run: RunId, done: SagaFinished) -> None:
-        """Deliver a saga's durable outcome to the callers that wait for it."""
-        get_waiters(self.transactions).on_saga_ended(run)
-        for waiter in self.waiters.pop(run, ()):
-            if not waiter.done():
-                waiter.set_result(done)
 
     def on_driver_stopped(self, driver: SagaDriver, reason: str) -> None:
         """Remove a stopped driver. `reason` is set if the saga cannot continue here."""
@@ -311,14 +283,6 @@ class SagaEngine:
                 self.watched.forget(driver.run)  # a process that is not elected rarely scans
         if reason:
             self.mark_blocked(driver.saga_id, driver.run, driver.machine.next_entry, reason)
-
-    def hand_over(self, run: RunId, reason: str) -> None:
-        """Release the saga at the next scan, because it needs newer code."""
-        self.watched.watch(run).handover = Handover(reason)
-
-    def schedule_retake(self, run: RunId) -> None:
-        """Let the next scan take the saga over again, unless another live member owns it."""
-        self.watched.watch(run).should_retake = True
 
     def get_saga_id(self, run: RunId) -> str:
         """Return the id of a saga that runs in this process, or else its run."""
@@ -350,38 +314,15 @@ class SagaEngine:
             return ""
         return record.block.reason
 
-    @property
-    def has_waiters(self) -> bool:
-        """True if a caller in this process waits for a saga to end."""
-        return bool(self.waiters)
-
     def describe_local_run(self, run: RunId) -> SagaRun | None:
         """Return a run that this process drives, with the entries that it has seen; else None."""
         driver = self.drivers.get(run)
         return None if driver is None else SagaRun(driver._start, driver.machine.next_entry)
 
-    async def wait_for_outcome(self, run: RunId, seconds: float) -> SagaFinished | None:
-        """Wait up to `seconds` for a locally driven saga to end. Return None on timeout."""
-        self.raise_if_stopped()
-        waiter: asyncio.Future[SagaFinished | None] = asyncio.get_running_loop().create_future()
-        waiters = self.waiters.setdefault(run, [])
-        waiters.append(waiter)
-
-        def give_up() -> None:
-            if not waiter.done():
-                waiter.set_result(None)
-
-        try:
-            return await wait_with_timeout(waiter, seconds, give_up)
-        finally:
-            waiters.remove(waiter)
-            if not waiters and self.waiters.get(run) is waiters:
-                del self.waiters[run]
-
     # Unloading and loading.
 
     async def _unload_idle(self) -> None:
-        if self.clock.source is not None:  # a test's clock skips only to timers in memory
+        if self.clock.substitute is None:  # a test's clock skips only to timers in memory
             idle = [driver for driver in self.drivers.values() if self._should_unload(driver)]
             # As many at a time as the queue claims, or a burst would collect in memory.
             await run_in_batches(self._unload, idle, MAX_BATCH)
@@ -400,7 +341,7 @@ class SagaEngine:
         return (
             seconds >= UNLOAD_AFTER + UNLOAD_AFTER_PER_ENTRY * driver.machine.next_entry
             and driver.machine.idle_until_ms > self.clock.now_ms() + MIN_UNLOADED_MS
-            and driver.run not in self.waiters
+            and driver.run not in self.outcomes.waiters
             and not has_jobs(driver.run)  # another process would not wait for its threads
             and not (driver.is_stopped or driver.is_busy(()))
         )
@@ -436,14 +377,14 @@ class SagaEngine:
         """Act on an entry that a caller in this process has written, without waiting for a scan."""
         if (driver := self.drivers.get(run)) is not None:
             await driver.poll_journal()
-        elif may_be_unloaded and self._background:
-            self.spawn(self.takeovers.load(saga))
+        elif may_be_unloaded and self.tasks.running:
+            self.tasks.spawn(self.takeovers.load(saga))
 
     # Elections, polling and purging.
 
     def is_elected(self) -> bool:
         """Return whether this process finds work for all that have the same sagas."""
-        return bool(self._background) and self.scanner.job.update_offers()
+        return bool(self.tasks.running) and self.scanner.job.update_offers()
 
     def create_job(self, name: str) -> ElectedJob:
         """Return a job that is the duty of the processes for which `is_elected` is true."""

@@ -94,7 +94,7 @@ async def try_delivery(engine: SagaEngine, run: RunId, is_visible: Callable[[], 
     with suppress(TimeoutError, TransactionError, ValueError):  # scans retry, and report it
         async with asyncio.timeout(DELIVERY_WAIT):
             while True:
-                engine.raise_if_stopped()
+                engine.tasks.raise_if_stopped()
                 # A delegated commit starts the run only when its outcome is recorded.
                 with suppress(LogUnavailable):
                     if await deliver(engine, run, is_visible=is_visible()):

@@ -91,7 +91,7 @@ async def _read_when_available(runtime: SagaRuntime, read: Callable[[], Awaitabl
             if isinstance(error, RecordUnreadable) or _is_in_step():
                 raise
         await asyncio.sleep(backoff.advance())
-        engine.raise_if_stopped()
+        engine.tasks.raise_if_stopped()
 
 
 class RunHandle:
@@ -151,7 +151,7 @@ class RunHandle:
             members = engine.transactions.cluster.known_members
             has_seen_peers |= any(member != engine.transactions.member for member in members)
             is_local = self._run in engine.drivers
-            done = await engine.wait_for_outcome(
+            done = await engine.outcomes.wait(
                 self._run, LOCAL_POLL_INTERVAL if is_local else backoff.delay
             )
             if done is not None:
@@ -226,7 +226,7 @@ class RunHandle:
 
     async def status(self) -> SagaState:
         self._check_outside_start_transaction()
-        self._engine().raise_if_stopped()
+        self._engine().tasks.raise_if_stopped()
         return (await self._read_state()).state
 
     async def doing(self) -> list[str]:
@@ -238,7 +238,7 @@ class RunHandle:
 
     async def _timeline(self) -> Timeline:
         self._check_outside_start_transaction()
-        self._engine().raise_if_stopped()
+        self._engine().tasks.raise_if_stopped()
         return read_timeline(await read_entries(self._engine().journal, self._run))
 
     async def send(self, event: str, value: object = None, *, key: str | None = None) -> None:

@@ -26,7 +26,7 @@ class SagaRuntime:
         self.registry = registry
         self.current_engine: SagaEngine | None = None
         """None before the first use, and after the coordinator has closed."""
-        self._clock = self._system_clock = WorkerClock()
+        self.clock = WorkerClock()
 
     async def open(self) -> None:
         """Validate the definitions and start the saga engine. Called when the coordinator opens.
@@ -87,17 +87,9 @@ class SagaRuntime:
         ):
             verify_asyncio()
             evictable_function.close_abandoned()
-            self._system_clock.source = coordinator_engine.ids.clock.now_ms
-            self.current_engine = SagaEngine(self.coordinator, self.registry, self._clock)
+            self.clock.source = coordinator_engine.ids.clock.now_ms
+            self.current_engine = SagaEngine(self.coordinator, self.registry, self.clock)
         # Without saga functions, this process only queries sagas.
         if self.registry.functions and self.registry.runs_sagas:
             self.current_engine.start()
         return self.current_engine
-
-    def replace_clock(self, clock: WorkerClock) -> WorkerClock:
-        """Replace the clock for timers and backoff, and return the previous one."""
-        previous = self._clock
-        self._clock = clock
-        if self.current_engine is not None:
-            self.current_engine.clock = self.current_engine.executor.clock = clock
-        return previous

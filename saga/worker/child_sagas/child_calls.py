@@ -320,7 +320,7 @@ class ChildWaits:
         elif is_called_child(start.saga):
             if is_remote_child(start.saga):
                 self._ends.announce(start)
-            self._engine.spawn(self._load_parent(start))
+            self._engine.tasks.spawn(self._load_parent(start))
 
     def _on_remote_end(self, child: str) -> None:
         if (wait := self._waits.get(child)) is not None:

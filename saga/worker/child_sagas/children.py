@@ -180,7 +180,7 @@ class ChildSupervisor:
                     ChildReported(ChildBlocked(link.step, link.saga, stopper.blocked))
                 )
             if runs := stopper.runs:
-                await engine.wait_for_outcome(runs[0], backoff.advance())
+                await engine.outcomes.wait(runs[0], backoff.advance())
             else:
                 await asyncio.sleep(backoff.advance())
 

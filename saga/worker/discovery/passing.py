@@ -50,7 +50,7 @@ class PassingSearch:
             return []
         if self._share and not found and now >= self._search_at:
             self._search_at = inf
-            self._host.spawn(self._search(now))
+            self._host.tasks.spawn(self._search(now))
         return found
 
     async def _search(self, began: float) -> None:

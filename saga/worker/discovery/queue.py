@@ -195,7 +195,9 @@ class WorkQueue:
             self._enqueued_at = self._worked_at
         else:
             self._engine.wakeups.announce(_name_channel(start.definition))
-        if self._host.clock.source is None:  # a test may advance its clock before the next poll
+        if (
+            self._host.clock.substitute is not None
+        ):  # a test may advance its clock before the next poll
             self._is_ready(SagaRun(start))
 
     def on_committed(self, start: SagaStart) -> None:
@@ -449,7 +451,7 @@ class WorkQueue:
         now_ms = host.clock.now_ms()
         first_ms = PASSED_ON
         epoch = None
-        if host.clock.source:
+        if host.clock.substitute is None:
             is_called = self._call in (self._engine.duties.calls or ())
             is_busy = self._is_active or is_called or self._has_seen_head_start
             first_ms = self._cursor.get_first_ms(
@@ -459,7 +461,7 @@ class WorkQueue:
                 first_ms = PASSED_ON
             elif self._cursor.is_recent(now_ms) and not self._has_seen_head_start:
                 epoch = self._engine.duties.changes
-        until_ms = now_ms + LOAD_AHEAD_MS if host.clock.source else DUE_AT_EVENT - 1
+        until_ms = now_ms + LOAD_AHEAD_MS if host.clock.substitute is None else DUE_AT_EVENT - 1
         names = self._registry.functions.keys()
         pages = (
             rest
@@ -495,7 +497,11 @@ class WorkQueue:
         is_passed_on = saga_run.due_ms in _PASSED_DUE_TIMES  # or cancelled
         if body.at_ms <= host.clock.now_ms() or is_passed_on:
             return True
-        if host.clock.source is None and self._registry.runs_sagas and run not in self._timed:
+        if (
+            host.clock.substitute is not None
+            and self._registry.runs_sagas
+            and run not in self._timed
+        ):
             self._timed.add(run)  # a test's clock skips only to timers in memory
             host.clock.call_at(body.at_ms, partial(host.drive, saga_run, []))
         return False
@@ -575,7 +581,7 @@ class WorkQueue:
         with suppress(LogUnavailable):  # a scan finds it
             if await append_events(host.journal, run, len(entries), events, host.clock.now_ms):
                 return host.drive(saga_run, [*entries, JournalEntry(WriterToken(""), 0, events)])
-        return host.schedule_retake(run)
+        return host.watched.schedule_retake(run)
 
 
 def rank(run: RunId, member: MemberId, peers: Sequence[MemberId]) -> int:

@@ -101,7 +101,7 @@ class Scheduler:
 
     async def _run_round(self) -> None:
         # A test's clock calls `tick` itself.
-        self._wake_ms = await self.tick(starts=self._host.clock.source is not None)
+        self._wake_ms = await self.tick(starts=self._host.clock.substitute is None)
 
     def _choose_pause(self) -> Pause:
         if not self._schedules:

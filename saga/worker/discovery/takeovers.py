@@ -124,7 +124,7 @@ class SagaTakeovers:
         if may_share and not self._host.is_elected():
             self._host.scanner.job.note(RoundResult.PROGRESS)
         if due_ms := self._host.queue.find_due_ms(saga_run, entries):
-            self._host.spawn(self._host.queue.put(saga_run, due_ms))
+            self._host.tasks.spawn(self._host.queue.put(saga_run, due_ms))
             return
         decision = decide_takeover(
             entries,
@@ -136,18 +136,18 @@ class SagaTakeovers:
         )
         match decision:
             case Takeover.PASS_ON:
-                self._host.spawn(self._host.queue.put(saga_run, PASSED_ON))
+                self._host.tasks.spawn(self._host.queue.put(saga_run, PASSED_ON))
             case Takeover.DRIVE:
                 self._host.drive(saga_run, entries)
             case Takeover.NOTE_AND_DRIVE:
                 # Before the task runs, so that the rest of this batch counts the room it takes.
                 self._watched.begin_owner_change(run)
-                self._host.spawn(self._note_and_drive(saga_run, entries, "started"))
+                self._host.tasks.spawn(self._note_and_drive(saga_run, entries, "started"))
             case Takeover.TRIAL:
                 self._add_suspect(saga_run, entries)
             case Takeover.PARK:
                 reason = find_crashes(entries, self._host.scanner.alive).explain_parking(state)
-                self._host.spawn(self._park(saga_run, state, reason))
+                self._host.tasks.spawn(self._park(saga_run, state, reason))
 
     def is_pending(self, run: RunId) -> bool:
         """Return whether this process is taking or unloading the saga, or holds it for a trial."""
@@ -227,7 +227,7 @@ class SagaTakeovers:
             entries = await read_entries(self._host.journal, run)
             # Checked after the read, during which a scan or the queue may have taken the saga.
             is_taken = run in self._host.drivers or self.is_pending(run)
-            is_stopping = self._host.is_closing or self._engine.cluster.is_drained
+            is_stopping = self._host.tasks.is_closing or self._engine.cluster.is_drained
             is_free = len(entries) == saga_run.entries and not find_owner(entries).owner
             state = SagaJournalState.from_entries(entries)
             # Only a scan knows which of the members with an open note have died.
@@ -267,7 +267,7 @@ class SagaTakeovers:
         run = saga.start.run
         crashes = find_crashes(entries, self._host.scanner.alive)
         if not self._suspects:  # otherwise the task is running, and ends with the last suspect
-            self._host.spawn(self._try_suspects())
+            self._host.tasks.spawn(self._try_suspects())
         self._suspects[run] = _Suspect(crashes, self._host, saga, entries)
         text = "{crashes} processes died after taking it over, so it is resumed after a delay"
         log_saga(logging.WARNING, "suspect", saga.start.saga, run, text, crashes=crashes.total)

@@ -61,6 +61,14 @@ class WatchList:
             self.watch(run).is_changing_owner = False
             self.changing_owner -= 1
 
+    def hand_over(self, run: RunId, reason: str) -> None:
+        """Release the saga at the next scan, because it needs newer code."""
+        self.watch(run).handover = Handover(reason)
+
+    def schedule_retake(self, run: RunId) -> None:
+        """Let the next scan take the saga over again, unless another live member owns it."""
+        self.watch(run).should_retake = True
+
     def needs_scan(self, driven: Container[RunId]) -> bool:
         """Return whether a saga of this process waits for a scan, to be retaken or released."""
         return any(

@@ -243,7 +243,7 @@ async def test_steps_take_effect_once_if_the_driver_stops(database, point):
     def stop(name):
         reached[name] += 1
         if name == point and reached[name] == 2 and isinstance(failpoint.owner, SagaDriver):
-            shop.sagas._runtime.engine().schedule_retake(failpoint.owner.run)
+            shop.sagas._runtime.engine().watched.schedule_retake(failpoint.owner.run)
             asyncio.get_running_loop().call_soon(failpoint.owner.drop)
 
     failpoint.install(stop)

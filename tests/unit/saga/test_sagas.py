@@ -246,7 +246,7 @@ async def test_member_that_joins_during_scan_is_not_presumed_dead(
     busy.held["reserve"] = asyncio.Event()
     async with scanner.coordinator:
         engine = scanner.sagas._runtime.engine()
-        for task in engine._background:
+        for task in engine.tasks.running:
             task.cancel()
         read = engine.journal.runnable_sagas
 

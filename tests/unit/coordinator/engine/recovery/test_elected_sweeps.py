@@ -163,7 +163,7 @@ async def test_unelected_worker_does_not_scan_but_sees_a_cancellation(monkeypatc
         async with other.coordinator:
             await other.sagas.handle(handle.id).cancel("not needed")
             await until(lambda: driver.machine.next_entry > entries)
-        assert not host._background[0].done()
+        assert not host.tasks.running[0].done()
         shop.held["reserve"].set()
 
 

@@ -353,6 +353,6 @@ async def test_saga_clock_moves_a_sleeping_child_only_when_asked(open_shop):
         await until(lambda: shop.calls)
         await clock.advance(timedelta(hours=23))
         assert await handle.status() is SagaState.RUNNING
-        assert not shop.sagas._runtime.engine().has_waiters
+        assert not shop.sagas._runtime.engine().outcomes.waiters
         await clock.advance(timedelta(hours=2))
         assert await handle.status() is SagaState.COMPLETED

@@ -31,7 +31,7 @@ async def test_scan_pause_excludes_wait_for_member_liveness(monkeypatch):
                 return await alive(**options)
 
             async def record_pause(event, seconds):
-                if asyncio.current_task() is observer.sagas._runtime.engine()._background[0]:
+                if asyncio.current_task() is observer.sagas._runtime.engine().tasks.running[0]:
                     scans.append(seconds)
                 await asyncio.sleep(0.01)
 
