@@ -31,12 +31,12 @@ from syncpoint.coordinator.transaction.scope import TransactionOptions, Transact
 PREPARED = Vote(VoteKind.PREPARED)
 FAST_SETTINGS = Settings(
     timeout=5,
-    timeout_max=20,
+    max_timeout=20,
     retention=60,
     sweep_interval=0.01,
-    beat_interval=0.02,
-    retry_first=0.001,
-    retry_most=0.01,
+    heartbeat_interval=0.02,
+    initial_backoff=0.001,
+    max_backoff=0.01,
     drain_timeout=2,
 )
 

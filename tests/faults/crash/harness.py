@@ -101,7 +101,7 @@ class CrashHarness:
         path = self.folder / f"{secrets.token_hex(4)}.toml"
         path.write_text(
             f'cluster = "crash"\nlog = "{log}"\n[settings]\ntimeout = {timeout}\n'
-            f"timeout_max = {timeout}\nretention = 120.0\n{tables}"
+            f"max_timeout = {timeout}\nretention = 120.0\n{tables}"
         )
         return path
 

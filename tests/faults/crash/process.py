@@ -108,13 +108,13 @@ class DeliberateAbort(Exception):
 
 def settings(timeout: float, at_once: int) -> Settings:
     return Settings(
-        active_most=at_once,
+        max_concurrency=at_once,
         timeout=timeout,
-        timeout_max=timeout,
+        max_timeout=timeout,
         retention=120.0,
         sweep_interval=0.1,
-        beat_interval=0.1,
-        retry_most=1.0,
+        heartbeat_interval=0.1,
+        max_backoff=1.0,
     )
 
 

@@ -79,11 +79,11 @@ class Shop:
             participants=[self.accounts, self.ledger],
             settings=Settings(
                 timeout=20.0,
-                timeout_max=20.0,
+                max_timeout=20.0,
                 retention=120.0,
                 sweep_interval=look_interval,
-                beat_interval=0.1,
-                retry_most=1.0,
+                heartbeat_interval=0.1,
+                max_backoff=1.0,
             ),
         )
         self.sagas = Sagas(self.coordinator)

@@ -60,7 +60,7 @@ INVARIANTS = {
     "told": "no caller meets an exception that is a bug, and no process dies by itself",
     "history": "the histories are whole",
 }
-MAX_SCAN_GAP_SECONDS = SETTINGS.retention - SETTINGS.timeout_max - 4
+MAX_SCAN_GAP_SECONDS = SETTINGS.retention - SETTINGS.max_timeout - 4
 """With longer pauses between its scans, the observer may have missed a record."""
 MAX_CLOSE_SECONDS = 25.0
 HARMLESS_FAULTS = ("no prepared slots", "recover beside")

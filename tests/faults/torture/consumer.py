@@ -77,7 +77,7 @@ async def consume_in_batches(
         events,
         plan.topic,
         GROUP,
-        timeout=SETTINGS.timeout_max,  # on two saturated cores, a batch can exceed the default
+        timeout=SETTINGS.max_timeout,  # on two saturated cores, a batch can exceed the default
         records_per_transaction=RECORDS_PER_TRANSACTION,
         session_timeout_ms=6000,  # the brokers' minimum
         heartbeat_interval_ms=500,

@@ -26,10 +26,10 @@ FAULTS_ENDED_FILE = "faults-ended"
 
 SETTINGS = Settings(
     timeout=3,
-    timeout_max=6,
+    max_timeout=6,
     retention=40,
     sweep_interval=0.5,
-    beat_interval=0.25,
+    heartbeat_interval=0.25,
     failure_detection_timeout=1,
     scan_timeout=2,
     drain_timeout=5,

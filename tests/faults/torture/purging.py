@@ -17,7 +17,7 @@ from tests.faults.torture.model import CLUSTER, SETTINGS
 PURGE_TIMEOUT = 120.0
 POLL_SECONDS = 0.5
 # timing: the only transaction is empty
-SHORT_RETENTION = msgspec.structs.replace(SETTINGS, timeout=1, timeout_max=1, retention=5)
+SHORT_RETENTION = msgspec.structs.replace(SETTINGS, timeout=1, max_timeout=1, retention=5)
 
 
 async def purge_markers(stage: TortureEnvironment, mysql: MySQLDatabase) -> tuple[int, int]:

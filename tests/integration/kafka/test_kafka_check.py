@@ -288,7 +288,7 @@ async def test_check_counts_open_transactions_by_owner(broker: Brokers, topic: s
             assert count in message
         assert "lost markers" not in findings, "they are open on both sides"
         # timing: the transactions must be older than this limit
-        impatient = Settings(timeout=1e-3, timeout_max=1e-3)
+        impatient = Settings(timeout=1e-3, max_timeout=1e-3)
         findings = await run_check(broker.bootstrap_servers, settings=impatient)
         assert findings["old transactions"].message.startswith("1 transaction from this")
         assert findings["foreign transactions"].message.startswith("2 transactions from outside")

@@ -122,7 +122,7 @@ async def test_check_notes_old_unfinished_decisions(path: Path) -> None:
         and "is 2 h old" in findings["unfinished"].message
     )
     assert "syncpoint recover" in findings["unfinished"].fix
-    assert run_check(path, Settings(timeout_max=8000))["unfinished"].level is OK
+    assert run_check(path, Settings(max_timeout=8000))["unfinished"].level is OK
 
 
 async def test_check_reports_clock_behind_horizon(path: Path) -> None:

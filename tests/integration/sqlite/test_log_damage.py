@@ -229,7 +229,7 @@ class Leftovers:
             cluster="shop",
             participants=[Memory("orders", self.store)],
             # timing: these allow a short retention, and no transaction has to finish
-            settings=Settings(timeout=0.01, timeout_max=0.01, retention=self.retention),
+            settings=Settings(timeout=0.01, max_timeout=0.01, retention=self.retention),
         )
 
     async def leave(self) -> None:

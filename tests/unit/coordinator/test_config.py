@@ -10,7 +10,7 @@ import pytest
 
 from syncpoint import ConfigurationError, Coordinator
 from syncpoint.coordinator import config
-from syncpoint.coordinator.config import FORMER_SETTING_NAMES, KEYS, ServerConfig, Settings
+from syncpoint.coordinator.config import KEYS, ServerConfig, Settings
 from syncpoint.kafka import Kafka
 from syncpoint.postgres import PostgreSQL
 
@@ -92,6 +92,23 @@ def test_unknown_value_without_close_match_lists_all_choices(tmp_path: Path) -> 
     message = load_error(write(tmp_path, "[serve]", "tls = true"))
     known = ", ".join(ServerConfig.__struct_fields__)
     assert message.endswith(f"unknown key 'serve.tls': there are {known}")
+
+
+@pytest.mark.parametrize(
+    ("key", "hint"),
+    [
+        ("timeout_max", "did you mean 'max_timeout'?"),  # although `timeout` is more similar
+        ("beat_interval", "did you mean 'heartbeat_interval'?"),
+        ("active_most", "max_concurrency"),
+        ("retry_first", "initial_backoff"),
+        ("retry_most", "max_backoff"),
+    ],
+)
+def test_unknown_setting_is_rejected_in_file_and_code(tmp_path: Path, key: str, hint: str) -> None:
+    message = load_error(write(tmp_path, "[settings]", f"{key} = 1"))
+    assert f"unknown key 'settings.{key}'" in message and hint in message
+    with pytest.raises(TypeError, match=key):
+        Settings(**{key: 1})
 
 
 def test_numbers_may_come_from_the_environment(
@@ -226,21 +243,19 @@ def test_byte_order_mark_and_line_endings_are_accepted(tmp_path: Path) -> None:
 @pytest.mark.parametrize("value", [float("inf"), 1e12, float("nan"), 0])
 def test_out_of_range_duration_is_rejected(value: float) -> None:
     fix = "give at most 946080000 seconds" if value > 1 else "give seconds above 0"
-    standard_names = {former: name for name, former in FORMER_SETTING_NAMES.items()}
-    for field in (*Settings.__struct_fields__, *FORMER_SETTING_NAMES):
+    for field in Settings.__struct_fields__:
         if field in ("unenlisted_work", "own_tasks", "detect_missing_await", "detect_saga_io"):
             continue
         if (field, value) == ("deadlock_timeout", 0):
             continue
-        name = standard_names.get(field, field)
         expected = (
             "whole number"
-            if name in ("max_concurrency", "saga_threads", "saga_concurrency", "failing_attempts")
+            if field in ("max_concurrency", "saga_threads", "saga_concurrency", "failing_attempts")
             else fix
         )
         with pytest.raises(ConfigurationError) as raised:
             Settings(**{field: value}).validate()
-        assert f"setting {name} is {value}: give" in str(raised.value)
+        assert f"setting {field} is {value}: give" in str(raised.value)
         assert expected in str(raised.value)
 
 

@@ -2,19 +2,13 @@
 
 from __future__ import annotations
 
-import copy
-import json
 import pickle
 from importlib import import_module
-from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 
 import syncpoint
-from syncpoint import ConfigurationError, Settings
-from syncpoint.coordinator.config import FORMER_SETTING_NAMES, load
 from syncpoint.coordinator.values.tags import find_class, name_class
 from syncpoint.saga.serialization.values import RecordedValueCodec
 
@@ -23,12 +17,6 @@ ALIASES = (
     ("coordinator.barrier", "Effect", "BarrierEffect"),
     ("coordinator.barrier", "HasBarriers", "BarrierProvider"),
     ("coordinator.barrier", "OperationOver", "OperationAlreadyFinished"),
-    ("coordinator.config", "PORT_MOST", "MAX_PORT"),
-    ("coordinator.config", "SECONDS_MOST", "MAX_SECONDS"),
-    ("coordinator.config", "Serve", "ServerConfig"),
-    ("coordinator.config", "Unenlisted", "UnenlistedPolicy"),
-    ("coordinator.config", "naming", "errors_in_file"),
-    ("coordinator.config", "networks", "parse_proxy_networks"),
     ("coordinator.engine.recovery", "Round", "SweepResult"),
     ("coordinator.errors", "AnotherRequest", "IdempotencyKeyConflict"),
     ("coordinator.errors", "LockNotTaken", "LockTimeout"),
@@ -68,18 +56,6 @@ ALIASES = (
     ("testing", "refuse", "vote_no"),
 )
 """The module below `syncpoint`, the former name and the standard name."""
-
-renamed_settings = pytest.mark.parametrize(("name", "former"), FORMER_SETTING_NAMES.items())
-
-
-def valid_value(name: str) -> float:
-    return getattr(Settings(), name) + 1
-
-
-def load_settings(directory: Path, lines: str) -> Settings:
-    path = directory / "syncpoint.toml"
-    path.write_text(f'cluster = "shop"\nlog = "memory:"\n[settings]\n{lines}\n')
-    return load(path).settings
 
 
 @pytest.mark.parametrize(("module", "former", "name"), ALIASES)
@@ -134,52 +110,3 @@ def test_saga_state_is_recorded_as_in_0_2_0() -> None:
     codec = RecordedValueCodec(Any, "the result")
     assert codec.decode(stored) is syncpoint.SagaState.COMPLETED
     assert codec.encode(syncpoint.SagaState.COMPLETED) == stored
-
-
-@renamed_settings
-def test_setting_accepts_either_keyword(name: str, former: str) -> None:
-    value = valid_value(name)
-    expected = Settings(**{former: value}).validate()
-    for settings in (Settings(**{name: value}), Settings(**{name: value, former: value})):
-        assert getattr(settings, name) == getattr(settings, former) == value
-        assert settings == expected != Settings()
-        assert hash(settings) == hash(expected)
-    assert f" {name}={value!r}" in repr(expected)
-    assert f" {former}=" not in repr(expected)
-
-
-@renamed_settings
-def test_setting_is_replaced_under_its_field_name(name: str, former: str) -> None:
-    settings = msgspec.structs.replace(Settings(**{name: 1}), **{former: 2})
-    assert getattr(settings, name) == getattr(settings, former) == 2
-    with pytest.raises(AttributeError):
-        setattr(settings, name, 1)
-
-
-@renamed_settings
-def test_setting_survives_copying_and_keeps_its_encoded_key(name: str, former: str) -> None:
-    settings = Settings(**{name: valid_value(name)})
-    encoded = msgspec.to_builtins(settings)
-    assert former in encoded and name not in encoded
-    assert json.loads(json.dumps(msgspec.structs.asdict(settings))) == encoded
-    assert msgspec.convert(encoded, Settings) == settings
-    assert Settings(**msgspec.structs.asdict(settings)) == settings
-    assert pickle.loads(pickle.dumps(settings)) == copy.deepcopy(settings) == settings
-
-
-@renamed_settings
-def test_setting_accepts_either_toml_key(name: str, former: str, tmp_path: Path) -> None:
-    value = valid_value(name)
-    new, old = f"{name} = {value}", f'{former} = "{value}"'
-    for lines in (new, old, f"{new}\n{old}"):
-        assert load_settings(tmp_path, lines) == Settings(**{name: value})
-
-
-@renamed_settings
-def test_setting_rejects_names_that_disagree(name: str, former: str, tmp_path: Path) -> None:
-    default, other = getattr(Settings(), name), valid_value(name)
-    for first, second in ((default, other), (other, default)):
-        with pytest.raises(ConfigurationError, match=f"setting {name} .* name {former} "):
-            Settings(**{name: first, former: second})
-        with pytest.raises(ConfigurationError, match=f"setting {name} .* name {former} "):
-            load_settings(tmp_path, f"{name} = {first}\n{former} = {second}")

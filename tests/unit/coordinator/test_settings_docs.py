@@ -11,7 +11,7 @@ import pytest
 
 from docgen import settings
 from syncpoint import Coordinator, Sagas, Settings
-from syncpoint.coordinator.config import FORMER_SETTING_NAMES, ServerConfig
+from syncpoint.coordinator.config import ServerConfig
 from syncpoint.http import Services
 from syncpoint.kafka import Kafka
 from syncpoint.mysql import MySQL
@@ -39,8 +39,7 @@ def _fields(struct: Any) -> dict[str, Any]:
 
 SECTIONS: dict[str, Mapping[str, Any]] = {
     "Coordinator": _defaults(Coordinator),
-    "Settings": _fields(Settings)
-    | {name: getattr(Settings(), name) for name in FORMER_SETTING_NAMES},
+    "Settings": _fields(Settings),
     "PostgreSQL": _defaults(PostgreSQL),
     "MySQL": _defaults(MySQL),
     "Kafka": _defaults(Kafka) | dict.fromkeys(config.SECURITY_OPTIONS),

@@ -26,7 +26,7 @@ from tests.faults.timing import pace
 from tests.faults.torture.contention.workload import ContentionWorkload
 from tests.faults.torture.failover.model import DATABASES, ClientPlan, Kind, Outcome, Response
 
-SETTINGS = Settings(timeout=6, timeout_max=10, retention=120, sweep_interval=0.5, retry_most=1)
+SETTINGS = Settings(timeout=6, max_timeout=10, retention=120, sweep_interval=0.5, max_backoff=1)
 LOCK_TTL = 1.0
 MAX_READ_DELAY = 0.1
 KEYS_PER_SECOND = 2

@@ -31,9 +31,9 @@ HOLDS_LOG, STOCK, ONE_PHASE = "holds the log", "holds the log and cannot prepare
 SETTINGS = msgspec.structs.replace(
     FAST_SETTINGS,
     timeout=PATIENCE,
-    timeout_max=PATIENCE,
+    max_timeout=PATIENCE,
     retention=100 * PATIENCE,
-    beat_interval=5 * PATIENCE,  # a heartbeat would publish the id, which rules out one phase
+    heartbeat_interval=5 * PATIENCE,  # a heartbeat would publish the id, which rules out one phase
 )
 
 

@@ -25,7 +25,7 @@ from syncpoint._operations.server.app import create_app
 from syncpoint._operations.server.health import HealthMonitor
 from syncpoint.coordinator.config import ServerConfig
 
-SETTINGS = Settings(sweep_interval=0.05, beat_interval=0.05)
+SETTINGS = Settings(sweep_interval=0.05, heartbeat_interval=0.05)
 BASE = "http://127.0.0.1:7979/lra-coordinator"
 ALL = "complete compensate status forget after"
 

@@ -24,7 +24,7 @@ from tests.support.servers.postgres import gids, query
 from tests.support.waiting import PATIENCE, until, until_blocking
 
 SECRET = "a secret that only these services know"
-SETTINGS = Settings(timeout=20, timeout_max=30, retention=90, sweep_interval=0.1)
+SETTINGS = Settings(timeout=20, max_timeout=30, retention=90, sweep_interval=0.1)
 WAIT_TIMEOUT = PATIENCE
 _TAKE = "UPDATE account SET balance = balance - %s WHERE id = 'alice'"
 

@@ -24,7 +24,7 @@ UNREACHABLE_BROKER = CLOSED_ADDRESS
 """An address on which no broker listens."""
 
 TABLE = "syncpoint_outbox"
-QUICK = Settings(sweep_interval=0.1, beat_interval=0.1, retry_most=0.5)
+QUICK = Settings(sweep_interval=0.1, heartbeat_interval=0.1, max_backoff=0.5)
 
 
 class Shop:

@@ -25,7 +25,7 @@ from tests.support.servers.kafka_versions import MODE
 from tests.support.servers.postgres import gids, query
 from tests.support.waiting import PATIENCE, until
 
-QUICK = Settings(sweep_interval=0.1, beat_interval=0.1, retry_most=0.5)
+QUICK = Settings(sweep_interval=0.1, heartbeat_interval=0.1, max_backoff=0.5)
 OVERSIZED_BYTES = 2**21
 """More than a broker accepts in one record by default."""
 ENTER = "INSERT INTO entry (note) VALUES (%s)"

@@ -112,7 +112,7 @@ async def test_close_with_unfinished_branch_is_logged(records: CapturedRecords) 
 
 
 async def test_limiter_timeout_is_logged(records: CapturedRecords) -> None:
-    settings = msgspec.structs.replace(FAST_SETTINGS, active_most=1)
+    settings = msgspec.structs.replace(FAST_SETTINGS, max_concurrency=1)
     async with open_engine(ScriptedParticipant("a"), settings=settings) as bench:
         inside, over = asyncio.Event(), asyncio.Event()
         ids: list[str] = []

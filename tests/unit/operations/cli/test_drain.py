@@ -41,6 +41,6 @@ def test_drain_timeout_also_bounds_recovery_round(
         loop = runner.get_loop()
         began = loop.time()
         assert run_drain(coordinator, timeout=0, as_json=True) == ExitCode.PENDING
-        assert loop.time() - began < settings.timeout_max / 2, "it was not waited for"
+        assert loop.time() - began < settings.max_timeout / 2, "it was not waited for"
     report: dict[str, Any] = json.loads(capsys.readouterr().out)
     assert [entry["phase"] for entry in report["left"]] == ["rolling back"]

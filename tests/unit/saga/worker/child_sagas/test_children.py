@@ -269,7 +269,7 @@ async def test_waiting_for_child_frees_worker_slot(monkeypatch, slots, by_handle
     monkeypatch.setattr(
         "syncpoint.saga.worker.concurrency.thread_pool.INITIAL_STALL_TIMEOUT", 600.0
     )
-    settings = msgspec.structs.replace(QUICK, saga_threads=slots, active_most=1)
+    settings = msgspec.structs.replace(QUICK, saga_threads=slots, max_concurrency=1)
     coordinator = Coordinator("memory:", cluster="shop", settings=settings)
     sagas, working = Sagas(coordinator), threading.BoundedSemaphore(slots)
 
