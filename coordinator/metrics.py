@@ -71,6 +71,7 @@ from .engine.statistics.consumers import ConsumerProblem
 from .engine.statistics.saga_metrics import SAGA_METRICS, MetricValues, SagaMetric
 from .engine.statistics.stats import CoordinatorStats, DueWork, Histogram
 from .log.incidents import incident_kind
+from .members.releases import is_unsupported
 from .model import Outcome, TransactionId, id_floor, id_time_ms
 from .participant import PreparedSlotReporter
 from .runtime.scheduling import system_ms
@@ -149,6 +150,11 @@ class Metrics(Collector):
 def _outcomes(counts: Mapping[Any, float]) -> MetricValues:
     """Return a count for every outcome, including zeros, which `rate()` needs as a start."""
     return {(outcome,): counts.get(outcome, 0) for outcome in Outcome}
+
+
+def _count_unsupported(releases: Mapping[str, int]) -> MetricValues:
+    count = sum(count for release, count in releases.items() if is_unsupported(release))
+    return {(): count} if releases else {}
 
 
 def _by_label(values: Mapping[Any, Any]) -> MetricValues:
@@ -449,6 +455,13 @@ FAMILIES = (
         "Live members by release, as syncpoint members shows it; exported by daemons",
         ("release",),
         lambda state: _by_label(state.stats._releases),
+    ),
+    MetricDefinition(
+        _GAUGE,
+        "unsupported_members",
+        "Live members whose release is too old to share the log; exported by daemons",
+        (),
+        lambda state: _count_unsupported(state.stats._releases),
     ),
     MetricDefinition(
         _GAUGE,

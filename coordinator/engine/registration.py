@@ -22,6 +22,7 @@ from ..log.incidents import advance_timeline, decode_timeline, timeline_key
 from ..log.single_database import FIX, describe_outside, follows_promotions, is_outside
 from ..log.state import identity_conflict_error
 from ..members.base import Heartbeat, Membership
+from ..members.releases import reject_unsupported
 from ..model import FINISHED, Branch, MemberId
 from ..participant import Participant, Promotable
 from ..runtime.log_setup import emit
@@ -138,7 +139,7 @@ class Registrar:
         others = [resource for resource in entry.current if resource is not own]
         if others:
             alive = await self._members.alive()
-            _add_sweepers(entry, alive)
+            await reject_unsupported(alive, lambda: self._members)  # the directory may omit them
             unfinished = await _read_unfinished(self._log, entry.name)
             if holder is not own or own.key:
                 await self._reject_if_wrong(participant, entry, own, holder, unfinished)
@@ -214,7 +215,6 @@ async def read_resources_in_use(
     registered = {each.name: each for each in await log.resources()}
     for name in find_shared_names(registered.values()):
         entry = await read_entry(log, name)
-        _add_sweepers(entry, alive)
         resources = [each for each in entry.current if each.key in registered]
         resources.sort(key=lambda each: registered[each.key].swept_ms)
         for resource in resources[:-1]:
@@ -249,15 +249,6 @@ async def _read_unfinished(log: Log, name: str) -> UnfinishedBranches:
             if not record.unresolved:
                 found.committed += branches
     return found
-
-
-def _add_sweepers(entry: DirectoryEntry, alive: Mapping[MemberId, Heartbeat]) -> None:
-    """Add the live members of earlier releases, whose sweep duties name their resources."""
-    for resource in entry.resources:
-        suffix = f"/{entry.name}/{resource.identity}"
-        for member, heartbeat in alive.items():
-            if any(duty.endswith(suffix) for duty in heartbeat.offers) and not entry.find(member):
-                resource.members.append(member)
 
 
 async def _has_branch(

@@ -169,51 +169,46 @@ class Heartbeat(msgspec.Struct, frozen=True):
     process: int = 0
     is_daemon: bool = False
     reads_metadata: bool = msgspec.field(name="reads_notes", default=False)
-    """True if the member supports participant metadata (`SharedMetadata`), as releases from 0.2.0
-    do.
-    """
+    """Set for release 0.9.0, which otherwise stops using `SharedMetadata`."""
     awaited_locks: Mapping[str, float] = msgspec.field(name="awaits", default_factory=dict)
     """The locks that it is waiting for, with the seconds waited so far."""
     failure_detection_timeout: float = 1.0
     """The seconds of silence after which other members of a shared log may take over its work."""
     service: str = ""
-    """The name of its service, for display. Empty for earlier releases."""
+    """The name of its service, for display."""
     stalled: int = 0
     slot_wait: float = 0.0
     reports_waits: bool = False
-    """True if it publishes its lock waits for deadlock detection, as releases from 0.4.0 can."""
+    """True if it publishes its lock waits for deadlock detection."""
     newest_id: TransactionId = TransactionId("")
     """The id of its latest transaction, up to which sweepers may raise the horizon."""
     keeps_due_times: bool = msgspec.field(name="keeps_marks", default=False)
-    """True if its writes keep the due times of sagas up to date, as releases from 0.4.0 do."""
+    """Set for release 0.9.0, which otherwise keeps checking the due times of all sagas."""
     offers: tuple[str, ...] = ()
-    """The duties for which it is a candidate; see `duties`. Empty before release 0.4.0."""
+    """The duties for which it is a candidate; see `duties`."""
     origin: tuple[int, str] = (0, "")
     """Its `ProcessIdentity`, on a shared log."""
     connections: tuple[str, ...] = ()
     """Its connections to a shared log, if their closing is evidence of its death."""
     release: str = ""
-    """Its `version.RELEASE`. Empty for releases before 0.4.0."""
+    """Its `version.RELEASE`. See `releases.describe_release`."""
     write_interval: float = 0.0
-    """The seconds within which it will write to a shared log again.
-
-    0 for releases before 0.5.0, and for a member that has just seen one of their commands.
-    """
+    """The seconds within which it will write to a shared log again, or 0 if unknown."""
     seniority: int = 0
     """The revision at which it joined, if its key moves and so cannot tell."""
     is_disconnected: bool = False
     """Set by the reader if its `connections` have closed; see `drop_disconnected`."""
     counts_since_ms: int = 0
-    """When its `counters` were zero. 0 if that is unknown, as for releases before 0.5.0."""
+    """When its `counters` were zero. 0 if that is unknown."""
     saga_slots: int = 0
     """The sagas that it may run concurrently. For display only, like `saga_slots_used`."""
     saga_slots_used: int = 0
     saga_workers: tuple[SagaWorker, ...] | None = None
-    """One entry for each of its running saga engines. None for releases before 0.5.0."""
+    """One entry for each of its running saga engines."""
     problems: tuple[str, ...] = ()
     """Why its background work or its writes keep failing. For display only."""
     unreachable: tuple[str, ...] | None = None
-    """The participants that its saga workers cannot connect to. None for releases up to 0.5.0."""
+    """The participants that its saga workers cannot connect to."""
     takes_backup: bool = False
     """True if it asks the others to order their one-phase commits; see `backups`."""
     followed_backups: Mapping[MemberId, int] = msgspec.field(default_factory=dict)

@@ -42,8 +42,8 @@ from .keys import (
 from .processes import ProcessIdentity, has_pid_exited, identify_process, is_local
 
 MIN_FAILURE_TIMEOUT = 1.0
-"""The minimum `failure_detection_timeout`, and the fixed one of release 0.2.0. After this silence a
-member loses its duties, though not its work.
+"""The minimum `failure_detection_timeout`. After this silence a member loses its duties, though
+not its work.
 """
 SUSPECT_SECONDS = 0.4
 """The silence after which a watcher checks the connections of a member that is not quiet."""

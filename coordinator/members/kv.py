@@ -184,7 +184,7 @@ class KVMembership:
     async def find_holder(self, member: MemberId) -> Heartbeat | None:
         async with self._reading() as view:
             registration = await self._holders.read(view.store, member)
-            if registration is None:  # it has left, or runs release 0.2.0
+            if registration is None:  # it has left, or has not registered
                 if member not in await view.watch(0.0):
                     return None
                 seconds = self._remaining_join_wait() if self._rounds else None

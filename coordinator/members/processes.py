@@ -87,8 +87,7 @@ class HolderRegistry:
 
     A member's heartbeat key is deleted after a short silence, which does not prove its death. Its
     registration stays until it leaves, or until a process on its machine sees that it has exited.
-    Other processes honor the ttl of its locks for as long as the registration exists. Release 0.2.0
-    writes none, so its locks end with its heartbeats, as that release documents.
+    Other processes honor the ttl of its locks for as long as the registration exists.
     """
 
     def __init__(self, prefix: str) -> None:

@@ -9,10 +9,11 @@ from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.members.backups import SINCE_JOINING
 from syncpoint.coordinator.members.base import Heartbeat
-from syncpoint.coordinator.members.releases import Feature, describe_release, supports
+from syncpoint.coordinator.members.releases import describe_release, is_older
 from syncpoint.coordinator.model import MemberId
 
 POLL_SECONDS = 0.05
+FIRST_BARRIER_RELEASE = "0.10.0"
 
 Confirmations = Mapping[MemberId, int]
 
@@ -56,15 +57,19 @@ def followed_throughout(before: Confirmations, after: Confirmations) -> bool:
 
 async def _read_others(engine: TransactionEngine) -> dict[MemberId, Heartbeat]:
     alive = await engine.cluster.read_members(promptly=True)
-    if not all(supports(heartbeat, Feature.BACKUP_BARRIER) for heartbeat in alive.values()):
+    if any(map(_ignores_backups, alive.values())):
         alive = await engine.cluster.read_members()  # that process may have ended
     for member, heartbeat in alive.items():
-        if not supports(heartbeat, Feature.BACKUP_BARRIER):
+        if _ignores_backups(heartbeat):
             raise ConfigurationError(
                 f"{_describe(member, heartbeat)} runs release {describe_release(heartbeat)}, whose "
                 "single-database commits a backup cannot order: upgrade or stop it first"
             )
     return {member: heartbeat for member, heartbeat in alive.items() if member != engine.member}
+
+
+def _ignores_backups(heartbeat: Heartbeat) -> bool:
+    return not heartbeat.release or is_older(heartbeat.release, FIRST_BARRIER_RELEASE)
 
 
 def _was_presumed_dead(heartbeat: Heartbeat, waited: float) -> bool:

@@ -21,6 +21,7 @@ import uvicorn
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
+from syncpoint.coordinator.members.releases import tolerate_unsupported_members
 from syncpoint.coordinator.runtime.log_setup import emit
 from syncpoint.coordinator.runtime.scheduling import stop_tasks
 
@@ -137,7 +138,8 @@ def _announce(
 async def _open_coordinator(coordinator: Coordinator, health: HealthMonitor) -> None:
     while True:
         try:
-            await coordinator.open(tolerate_unreachable=True)
+            with tolerate_unsupported_members():
+                await coordinator.open(tolerate_unreachable=True)
         except LogUnavailable as error:
             if health.unready_reason != str(error):
                 health.unready_reason = str(error)

@@ -25,7 +25,6 @@ EXEMPT = {
     "participants/kafka/outbox/table.py": "a function that is stored in the database",
     "operations/admin/backup.py:_mysql_error": "`main` completes the error",
     "operations/admin/check.py:_check_colocated_log": "the fix of a finding",
-    "operations/admin/rollback.py": "`find_blockers` completes the fixes",
     "operations/cli/log.py:_INCIDENT": "its users complete it",
     "operations/lra/driver.py:_log_failure": "a message for `emit`",
     "operations/server/daemon.py:_announce": "a message for `emit`",

@@ -207,10 +207,7 @@ class TransactionalIdPool:
         return [entry for entry in notes.items() if entry[0].rpartition("/")[0] == self.key_prefix]
 
     async def _is_pooling_available(self) -> bool:
-        """Return whether ids can be pooled.
-
-        That needs `transaction.version` 2, and every live member must be able to read assignments.
-        """
+        """Return whether ids can be pooled, which needs `transaction.version` 2."""
         if self._loop.time() >= self._next_check_at:
             async with self._check_lock:
                 if self._loop.time() >= self._next_check_at:

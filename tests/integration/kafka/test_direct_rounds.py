@@ -14,7 +14,6 @@ from sqlalchemy import make_url
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from syncpoint import ConfigurationError, Coordinator
-from syncpoint._operations.admin.rollback import find_blockers
 from syncpoint.kafka import Kafka, run_consumers
 from syncpoint.participants.kafka.outbox.outbox import LOCK
 from syncpoint.participants.kafka.relay import direct, direct_claims, outbox_floor, probe, rounds
@@ -237,21 +236,6 @@ async def test_clean_stop_leaves_no_intent(
         await asyncio.wait([task])
     assert not shop.coordinator._extensions
     await check_exactly_once(broker.bootstrap_servers, topic, numbered(1, 2))
-
-
-async def test_rollback_check_reports_an_intent(start, topic, tmp_path, monkeypatch):
-    log = f"sqlite:///{tmp_path}/log.db"
-    held = HeldStep(monkeypatch, "commit")
-    async with start(log=log) as (shop, _):
-        checked = Shop(shop.database, log=log).coordinator  # the option is already removed
-        await shop.send(topic, numbered(1, 1))
-        await held.reached.wait()
-        (blocker,) = await find_blockers(checked, "0.8.0")
-        assert (blocker.kind, blocker.example) == ("direct-round", "events")
-        held.release()
-    assert await find_blockers(checked, "0.8.0") == []
-    query(shop.database, f"DROP TABLE {TABLE}")
-    assert await find_blockers(shop.coordinator, "0.8.0") == []
 
 
 async def test_second_relay_leaves_a_running_round_alone(start, topic, broker, monkeypatch):

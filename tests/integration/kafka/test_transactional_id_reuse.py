@@ -13,9 +13,6 @@ import pytest
 
 from syncpoint import Coordinator
 from syncpoint.coordinator.config import Settings
-from syncpoint.coordinator.engine.engine import generate_member_id
-from syncpoint.coordinator.members.base import Heartbeat
-from syncpoint.coordinator.members.files import FileMembership
 from syncpoint.coordinator.model import LogId, Xid
 from syncpoint.coordinator.participant import Level
 from syncpoint.kafka import Kafka
@@ -115,21 +112,6 @@ async def test_open_id_of_other_participant_on_same_brokers_is_not_quarantined(
             await other.recover()
         assert not await other._require_engine().log.incidents()
     assert await store.sold() == [{"1"}]
-
-
-async def test_ids_are_not_reused_while_earlier_release_is_member(
-    broker: Brokers, topic: str, tmp_path: Path
-) -> None:
-    """Processes of that release also recover branches, and look them up by branch name."""
-    log, servers = f"sqlite:///{tmp_path}/log.db", broker.bootstrap_servers
-    earlier = FileMembership(tmp_path / "log.db.members")
-    await earlier.join(generate_member_id(), Heartbeat(1, 1))
-    existing = await sell(servers, topic, log, range(0, 6))
-    branches = [name for name in existing if Xid.parse(name)]
-    assert len(branches) >= 4, "of those that are rolled back some have sent nothing"
-    assert len(existing) == len(branches) + 1, "the probe"
-    await earlier.leave()
-    assert len(await sell(servers, topic, log, range(6, 24)) - existing) <= 5
 
 
 async def bring_to_state(

@@ -263,4 +263,3 @@ async def test_limited_token_starts_only_its_sagas(
     sagas = json.loads(await run("sagas", "list", "--json"))["sagas"]
     assert [saga["function"] for saga in sagas] == ["refund"] * 3
     assert "refused: the token webhook may start no saga" in await run("audit", "list")
-    assert "limited to sagas: 2" in await run("check", "--rollback-to", "0.4.0", code=3)

@@ -7,7 +7,6 @@ import asyncio
 import pytest
 
 from syncpoint import ConfigurationError, Coordinator, Settings
-from syncpoint._operations.admin.rollback import find_blockers
 from syncpoint.coordinator.participant import Level
 from syncpoint.kafka import Relay
 from syncpoint.participants.kafka.outbox.table import CREATE, ORDERED_DEFINITION
@@ -88,7 +87,7 @@ def test_old_outbox_is_published_without_the_tables(app, broker, topic, tmp_path
     query(
         app.url, f"INSERT INTO syncpoint_outbox (participant, topic) VALUES ('events', '{topic}')"
     )
-    for command in ("outbox relay events --once", "due", "check --rollback-to 0.7.0"):
+    for command in ("outbox relay events --once", "due"):
         assert app.run(*command.split()) == 0, capsys.readouterr()
     assert "Published 1 row" in capsys.readouterr().out
     assert list_tables(app.admin_url) == OLD_TABLES
@@ -154,16 +153,3 @@ async def test_outbox_without_trigger_drains_while_send_and_check_name_the_migra
                 await service.events.send(topic, b"3", key=b"key")
         assert finding.fix in str(raised.value)
     await check_exactly_once(broker.bootstrap_servers, topic, [("key", 1), ("key", 2)])
-
-
-async def test_group_blocks_a_rollback_while_it_has_positions(orders, service):
-    configured = ConsumingService(orders).coordinator
-    assert await find_blockers(configured, "0.7.0") == []
-    await orders.produce([1])
-    async with service.running():
-        await orders.expect([1])
-    (blocker,) = await find_blockers(configured, "0.7.0")
-    assert (blocker.kind, blocker.example, blocker.count) == ("consumer", orders.group, 1)
-    for removal in ("DELETE FROM syncpoint_position", "DROP TABLE syncpoint_position"):
-        orders.query(removal)
-        assert await find_blockers(configured, "0.7.0") == []

@@ -98,26 +98,3 @@ async def test_proxy_restart_does_not_repeat_a_running_step(postgres_server, mon
             may_finish.set()
             await running
     assert calls == [proxy.url(url)]
-
-
-async def test_read_reports_a_reader_of_an_earlier_release(postgres_server):
-    url = new_database(postgres_server)
-    members = open_log(url)[1]
-    await members.join(MEMBER, Heartbeat(1, 1))
-    rounds = members._rounds
-    whole = rounds.keys.whole
-
-    async def is_polled():
-        return (await rounds.request(rounds.keys.plan_read(), whole)).is_polled
-
-    async def poll_and_check():
-        bounds = f"key >= '\\x{whole.key.hex()}' AND key < '\\x{whole.end.hex()}'"
-        reader.execute(f"SELECT FROM syncpoint.log WHERE {bounds}", prepare=False)
-        return await is_polled()
-
-    try:
-        assert await is_polled() is False
-        with psycopg.connect(url, autocommit=True) as reader:
-            await until(poll_and_check)
-    finally:
-        await members.leave()

@@ -15,14 +15,12 @@ from rich.progress import Progress
 from syncpoint import (
     ConfigurationError,
     Coordinator,
-    LogUnavailable,
     Status,
     TransactionAborted,
     TransactionError,
 )
 from syncpoint._operations.admin.backup import Backup
 from syncpoint._operations.admin.resolve import ResolveRejected, parse_order, resolve
-from syncpoint._operations.admin.rollback import find_blockers
 from syncpoint.coordinator.engine import work_report
 from syncpoint.coordinator.participant import ask_last_resource
 from syncpoint.coordinator.runtime import failpoint
@@ -385,23 +383,6 @@ async def test_restricted_role_commits_with_a_synchronous_standby(tmp_path) -> N
         assert query(database, BALANCE) == [(98,)]
 
 
-async def test_commit_outlasts_a_brief_outage_of_the_log(shop, database, monkeypatch) -> None:
-    async with shop.coordinator:
-        cluster = shop.coordinator._require_engine().cluster
-        ask = cluster.can_recover_delegation
-        failures = [LogUnavailable("the log is restarting")] * 2
-
-        async def fail_at_first(participant: str) -> bool:
-            if failures:
-                raise failures.pop()
-            return await ask(participant)
-
-        monkeypatch.setattr(cluster, "can_recover_delegation", fail_at_first)
-        await shop.run(TAKE, NOTIFY)
-    assert not failures
-    assert query(database, BALANCE) == [(99,)]
-
-
 async def test_slow_notify_commits_under_lock(shop, database) -> None:
     async with shop.coordinator, shop.coordinator.lock("report"):
         await shop.run(TAKE, NOTIFY)
@@ -567,7 +548,6 @@ async def test_operator_records_only_an_unprovable_outcome(server, tmp_path) -> 
     shop = Shop(database, tmp_path)
     coordinator = shop.coordinator
     await shop.crash("one-phase:after")
-    assert [each.kind for each in await find_blockers(coordinator, "0.5.0")] == ["delegated"]
     await coordinator.open(sweep=False)
     branch = (await coordinator._require_engine().log.read(shop.id)).record.decision.last_resource
     with pytest.raises(ResolveRejected, match="the database reports commit"):

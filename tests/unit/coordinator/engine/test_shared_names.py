@@ -9,12 +9,11 @@ import pytest
 
 from syncpoint import ConfigurationError, Coordinator, LogUnavailable, Settings
 from syncpoint._operations.admin.collect import take_snapshot
-from syncpoint._operations.admin.rollback import find_blockers
 from syncpoint._operations.admin.transaction_views import BranchViewState
 from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.engine.recovery.housekeeping import MAX_IDLE_SECONDS
 from syncpoint.coordinator.engine.recovery.rules import RecoveryCase
-from syncpoint.coordinator.log.base import Proposal
+from syncpoint.coordinator.log.base import Proposal, scan_all_records
 from syncpoint.coordinator.log.directory import RECENT_MEMBERS, DirectoryEntry, read_entry
 from syncpoint.coordinator.model import Branch, Decision, Verdict, Xid
 from syncpoint.participants.memory import Memory, MemoryStore
@@ -121,7 +120,6 @@ async def test_commit_with_a_branch_in_each_is_finished_by_both(service):
             first.id: BranchViewState.NOT_CONFIGURED,
             second.id: BranchViewState.ENDED,
         }
-        assert [each.kind for each in await find_blockers(payments, "0.5.0")] == ["shared-name"]
         await stock.open(sweep=False)
         assert (await stock.recover()).clean
         assert get_store(stock).committed == get_store(payments).committed == {"sold": 1}
@@ -228,7 +226,7 @@ async def test_corrected_url_is_accepted_while_the_other_service_is_busy(service
             patch.setattr(Database, "commit", staticmethod(hang))
             paying = asyncio.create_task(pay())
             await asyncio.sleep(1)
-            assert await find_blockers(payments, "0.5.0")
+            assert [record async for record in scan_all_records(payments._require_engine().log)]
             async with service("stock") as stock:
                 assert stock._require_engine().locator.keys == {"db": "db"}
         await paying

@@ -367,7 +367,7 @@ async def test_counters_are_written_slowly_and_transactions_immediately(cluster)
 
 
 @quiet_only
-async def test_members_write_often_only_while_an_earlier_release_is_present(cluster) -> None:
+async def test_members_stay_quiet_and_list_a_member_that_is_not(cluster) -> None:
     members = await cluster.start(4)
     fixed = {f"log/member/{member.id}".encode() for member in members}
     put = Put(b"log/member/" + b"e" * 16, msgspec.msgpack.encode({"clock_ms": 1, "count": 1}))
@@ -375,27 +375,10 @@ async def test_members_write_often_only_while_an_earlier_release_is_present(clus
         cluster.versions.clear()
         await MemoryStore(cluster.state).perform(KVTransaction(then=(put,)))
         await asyncio.sleep(0.4)
-        assert fixed <= set(cluster.versions)
+        assert fixed.isdisjoint(cluster.versions)
+        assert "e" * 16 in await members[-1].membership.peek()
     await asyncio.sleep(4)
-    assert fixed.isdisjoint(cluster.state.pairs)
     assert len(await members[0].membership.peek()) == len(members)
-
-
-@quiet_only
-async def test_earlier_release_that_joins_just_before_a_write_is_noticed_in_that_round(cluster):
-    (member,) = await cluster.start(1)
-    put = Put(b"log/member/" + b"e" * 16, msgspec.msgpack.encode({"clock_ms": 1, "count": 1}))
-    has_joined = asyncio.Event()
-
-    async def join_between_read_and_write(read) -> bool:
-        await MemoryStore(cluster.state).perform(KVTransaction(then=(put,)))
-        has_joined.set()
-        return False
-
-    member.client.is_polled = join_between_read_and_write
-    await has_joined.wait()
-    await asyncio.sleep(keys.KEEPALIVE_SECONDS / 10)
-    assert f"log/member/{member.id}".encode() in cluster.state.pairs
 
 
 @quiet_only

@@ -14,7 +14,6 @@ from itertools import pairwise
 from unittest.mock import patch
 
 import pytest
-from msgspec.structs import replace
 
 from syncpoint import Coordinator, Sagas, Settings
 from syncpoint._operations.server.health import HealthMonitor
@@ -136,11 +135,6 @@ class Process:
         self.job = job
         self.listen = listen
 
-    def pose_as_release(self, release: str) -> None:
-        engine = self.coordinator._require_engine()
-        build = engine.cluster.build_heartbeat
-        engine.cluster.build_heartbeat = lambda: replace(build(), release=release)
-
     async def transfer(self) -> None:
         async with self.coordinator.transaction():
             for database in self.databases:
@@ -168,16 +162,13 @@ class Cluster:
     async def add(self, fault: str = "", *, is_client: bool = False) -> Process:
         process = Process(self, fault, not is_client)
         await process.coordinator.open(sweep=not is_client)
-        if self.fault == "old" and len(self.processes) < 8:
-            process.pose_as_release("0.4.0")
-            await asyncio.sleep(1)
         return process
 
     async def impair(self) -> None:
-        """Make the oldest seven unfit. Silent and old ones cannot log in, and do not say so."""
+        """Make the oldest seven unfit. Silent ones cannot log in, and do not say so."""
         await asyncio.sleep(5)
         assert not self.processes[7].coordinator._require_engine().swept
-        is_silent = self.fault in ("silent", "old")
+        is_silent = self.fault == "silent"
         for process in self.processes[:7]:
             process.fault = "login" if is_silent else self.fault
             if is_silent:
@@ -359,7 +350,7 @@ async def census(cluster, healthy):
     return lambda: healthy.coordinator._require_engine().stats.sagas.censuses
 
 
-LOG_FAULTS = {"login": PROMPT, "old": PROMPT, "silent": SLOW}
+LOG_FAULTS = {"login": PROMPT, "silent": SLOW}
 BOUNDS = {
     decided_crash: dict.fromkeys(["login", "silent", "route", "hang", "overload"], PROMPT),
     undecided_crash: dict.fromkeys(["login", "silent", "route", "hang", "overload"], PROMPT),

@@ -39,8 +39,6 @@ def build_heartbeat(services=("shop",), functions=("ship",), rejected=()):
         (build_heartbeat(rejected=("run",)), True),
         (build_heartbeat(rejected=("another",)), False),
         (replace(build_heartbeat(), drain_order=DrainOrder(1, drains=True)), True),
-        (Heartbeat(1, 1, service="shop", offers=("sagas/1",)), False),
-        (Heartbeat(1, 1, service="billing", offers=("sagas/1",)), True),
         (Heartbeat(1, 1, service="shop"), True),
     ],
 )

@@ -9,7 +9,6 @@ from contextlib import AsyncExitStack, suppress
 from datetime import datetime
 
 import pytest
-from msgspec.structs import replace
 
 from syncpoint import Coordinator, SagaCompensated, Sagas, SagaState, Settings, TransactionAborted
 from syncpoint.participants.memory import Memory, MemoryStore
@@ -251,19 +250,6 @@ async def test_release_is_not_a_crash(workers) -> None:
     entries = await unfit.read_journal("order")
     released = [entry.events for entry in entries].index((UNLOADED,))
     assert find_crashes(entries[: released + 1], ()).total == 0
-
-
-async def test_saga_is_not_released_to_an_older_release(workers, monkeypatch) -> None:
-    unfit, old = workers
-    engine = old.coordinator._require_engine()
-    build = engine.cluster.build_heartbeat
-    monkeypatch.setattr(
-        engine.cluster, "build_heartbeat", lambda: replace(build(), unreachable=None)
-    )
-    unfit.ledger.fault = "refused"
-    await unfit.order.start()
-    await asyncio.sleep(50)
-    assert not old.calls
 
 
 async def test_worker_reports_its_problem_until_it_recovers(workers) -> None:
