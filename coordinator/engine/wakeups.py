@@ -15,6 +15,7 @@ from math import inf
 from typing import Protocol, runtime_checkable
 
 from ..members.cluster import LOG_ACCESS_ERRORS
+from ..runtime.retry import Backoff
 from ..runtime.scheduling import bind_clock, run_background_job
 
 QUIET_SECONDS = 0.1
@@ -124,7 +125,7 @@ class Wakeups:
             self._listening = Context().run(self._spawn, self._listen(self._log))
 
     async def _listen(self, log: NotifyingLog) -> None:
-        backoff = INITIAL_LISTEN_BACKOFF
+        backoff = Backoff(INITIAL_LISTEN_BACKOFF, MAX_LISTEN_BACKOFF)
         started_at = self._clock()
 
         async def listen() -> None:
@@ -135,11 +136,9 @@ class Wakeups:
                 await log.listen(list(self._listeners), self._deliver)
 
         async def postpone() -> None:
-            nonlocal backoff
             if self._clock() - started_at > MAX_LISTEN_BACKOFF:
-                backoff = INITIAL_LISTEN_BACKOFF
-            self._listen_at = self._clock() + backoff
-            backoff = min(2 * backoff, MAX_LISTEN_BACKOFF)
+                backoff.reset()
+            self._listen_at = self._clock() + backoff.advance()
 
         await run_background_job("wakeups", listen, postpone, immediately=True)
 

@@ -9,6 +9,7 @@ import msgspec
 from aiokafka import AIOKafkaConsumer
 
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
+from syncpoint.coordinator.runtime.retry import Backoff
 
 from ..client import aiokafka_compat, requests
 from ..client.cluster import (
@@ -23,6 +24,7 @@ from ..client.failures import (
 from ..client.requests import KafkaErrorCode, format_error_code
 from .state import (
     INITIAL_BACKOFF,
+    MAX_BACKOFF,
     ProducerState,
 )
 
@@ -114,7 +116,7 @@ class OffsetCommitter:
     ) -> bool:
         """Repeat a request after retriable errors. Return whether a copy may still arrive."""
         has_late_copy = False
-        backoff = INITIAL_BACKOFF
+        backoff = Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
         while True:
             try:
                 code = most_severe_code(requests.error_codes(await send()))
@@ -128,7 +130,7 @@ class OffsetCommitter:
                 return has_late_copy
             if code not in RETRIABLE_ERRORS:
                 raise abort_error(target, code)
-            backoff = await self._state.back_off(backoff, reason)
+            await self._state.back_off(backoff, reason)
             self._state.raise_if_failed()
 
 

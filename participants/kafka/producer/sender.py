@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
+from syncpoint.coordinator.runtime.retry import Backoff
 
 from ..client import requests
 from ..client.cluster import (
@@ -28,6 +29,7 @@ from .records import (
 )
 from .state import (
     INITIAL_BACKOFF,
+    MAX_BACKOFF,
     UNKNOWN_OFFSET,
     PartitionQueue,
     ProducerState,
@@ -146,14 +148,14 @@ class BatchSender:
                 # The result is ignored, because the rounds retry a failure.
                 await self._add_partitions(producer, self._unregistered_queues())
                 await self._wait_until_ready()
-            backoff = INITIAL_BACKOFF
+            backoff = Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
             while self._has_pending:
                 self._round_started = self._loop.time()
                 retry_reason = await self._send_round(producer)
                 if retry_reason and self._has_pending:
-                    backoff = await self._state.back_off(backoff, retry_reason)
+                    await self._state.back_off(backoff, retry_reason)
                 else:
-                    backoff = INITIAL_BACKOFF
+                    backoff.reset()
             self._ready.clear()
         except TransactionAborted as error:
             self._state.fail(error)

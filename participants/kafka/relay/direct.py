@@ -22,6 +22,7 @@ from syncpoint.coordinator.members.drain import exempt_from_drain
 from syncpoint.coordinator.model import Xid
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.coordinator.runtime.log_setup import describe_error_type, emit, retry_level
+from syncpoint.coordinator.runtime.retry import exponential_delay
 from syncpoint.coordinator.runtime.scheduling import stop_tasks
 from syncpoint.coordinator.transaction.transaction import as_running
 
@@ -135,7 +136,7 @@ class DirectPublisher:
         return DirectResult(progress.outcome, progress.rows if progress.is_committed else ())
 
     def _pause(self, cause: Exception | str) -> None:
-        seconds = min(INITIAL_PAUSE * 2 ** min(self._pauses, 10), MAX_PAUSE)
+        seconds = exponential_delay(INITIAL_PAUSE, self._pauses, MAX_PAUSE)
         self._pauses += 1
         self._paused_until = asyncio.get_running_loop().time() + seconds
         if isinstance(cause, str | TransactionError):
