@@ -1,8 +1,7 @@
 """All uses of asyncio's private names, and helpers that check those of any library before use.
 
-Transactions need `running_loop` and `get_task_context`, which can use the public API, and the
-functions that `callers` imports. The rest serves the event loop of saga functions, which calls
-`verify` first. Importing this module never fails because a name is missing. The contract test is
+Transactions need `running_loop`, `get_task_context` and the functions that `callers` imports. The
+rest serves the event loop of saga functions, which calls `verify` first. The contract test is
 `tests/unit/coordinator/runtime/test_asyncio_compat.py`.
 """
 
@@ -42,17 +41,8 @@ def require_names(library: str, version: str, present: Mapping[str, bool], fix: 
         )
 
 
-def _running_loop_by_public_api() -> asyncio.AbstractEventLoop | None:
-    try:
-        return asyncio.get_running_loop()
-    except RuntimeError:
-        return None
-
-
-running_loop: Callable[[], asyncio.AbstractEventLoop | None] = getattr(
-    asyncio, "_get_running_loop", _running_loop_by_public_api
-)
-"""Return this thread's running event loop, or None. The private function avoids an exception."""
+running_loop: Callable[[], asyncio.AbstractEventLoop | None] = asyncio._get_running_loop
+"""Return this thread's running event loop, or None. asyncio exports it despite the underscore."""
 
 
 def get_task_context(task: asyncio.Task[Any]) -> Context:

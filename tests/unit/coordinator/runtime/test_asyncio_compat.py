@@ -7,7 +7,6 @@ import contextvars
 import gc
 import platform
 import re
-import runpy
 
 import pytest
 import uvloop
@@ -23,13 +22,8 @@ def run(request):
         yield runner.run
 
 
-@pytest.mark.parametrize("is_missing", [False, True])
-def test_running_loop_works_with_and_without_the_private_function(run, monkeypatch, is_missing):
-    if is_missing:
-        monkeypatch.delattr(asyncio, "_get_running_loop")
-    running_loop = runpy.run_path(asyncio_compat.__file__, run_name=asyncio_compat.__name__)[
-        "running_loop"
-    ]
+def test_running_loop_is_none_outside_a_loop(run):
+    running_loop = asyncio_compat.running_loop
 
     async def check():
         assert running_loop() is asyncio.get_running_loop()
