@@ -319,9 +319,9 @@ class Journal(Protocol):
         """Return the number of runs whose due time is after `now_ms`."""
 
     async def reconcile_due_times(self, after: RunId | None, limit: int) -> RunId | None:
-        """Update the due times of about `limit` runs to match what releases before 0.4.0 wrote.
+        """Repair the due times of about `limit` runs that were stored or appended to without one.
 
-        Until then, `runnable_sagas` may omit a run that such a release started or appended to.
+        Until then, `runnable_sagas` may omit such a run.
         Returns the next value of `after`, or None when the pass is complete.
         """
 

@@ -8,8 +8,8 @@ indexed by `awaiting/TRANSACTION RUN`.
 
 `going/RUN` is empty unless the run is waiting; then it holds the due time and the length
 of the journal. `due/TIME RUN` indexes the runs in progress by that time, or by 0, and holds the
-name of the function. Releases before 0.4.0 ignore both, and `reconcile_due_times` catches up with
-them.
+name of the function. A stored log may lack either, or have outdated ones, which
+`reconcile_due_times` repairs.
 
 Where a range delete is not atomic, a run is purged in two steps. The first deletes the run and
 writes its tombstone. The second deletes its entries and claims, and last `ending/`, by which any
@@ -32,7 +32,6 @@ from ...stores.operations import (
     KeyValue,
     KVTransaction,
     Put,
-    Reference,
 )
 from ..base import PAGE_SIZE
 from ..codec import TRANSACTION_BYTES, unpack_transaction
@@ -475,26 +474,15 @@ async def count_waiting(store: LogStore, now_ms: int) -> int:
     return result.count
 
 
-async def reconcile_due_times(
-    store: LogStore, after: RunId | None, limit: int, *, is_first_pass: bool
-) -> RunId | None:
+async def reconcile_due_times(store: LogStore, after: RunId | None, limit: int) -> RunId | None:
     layout = store.layout
     active = store.layout.active_runs
     start = active.start if after is None else active.key(successor(pack_id(after)))
-    # A due time is outdated only if the next entry exists. PostgreSQL checks that in one query.
-    next_entry = Reference(layout.entries.start, len(active.start), _TIME_BYTES)
-    hint = None if is_first_pass else next_entry
-    (listing,) = await store.read_indexes(Get(start, active.end, limit, referring=hint))
-    if hint and listing.more and not is_id(active.name(listing.pairs[-1].key)):
-        listing = await store.read_range(Get(start, active.end, limit))  # to find the last run
+    (listing,) = await store.read_indexes(Get(start, active.end, limit))
     going = {id: pair for pair in listing.pairs if is_id(id := active.name(pair.key))}
     due_times = {id: decode_due_time(pair.value) for id, pair in going.items()}
-    # A waiting run lacks its key only in a copy of the log that an older release has made.
-    index = {
-        id: due_key(id, due_ms, layout)
-        for id, (due_ms, _) in due_times.items()
-        if is_first_pass or not due_ms
-    }
+    index = {id: due_key(id, due_ms, layout) for id, (due_ms, _) in due_times.items()}
+    # A due time is outdated if the next entry exists.
     following = {id: entry_key(id, n, layout) for id, (due_ms, n) in due_times.items() if due_ms}
     present = await _find_present(store, [*index.values(), *following.values()])
     unindexed = {id for id, key in index.items() if key not in present}
@@ -512,7 +500,7 @@ async def reconcile_due_times(
 
 
 async def _delete_obsolete_due_keys(store: LogStore) -> None:
-    """Delete the index keys of the runs that an older release has ended."""
+    """Delete the index keys of the runs that have ended."""
     due = store.layout.due
     active = store.layout.active_runs
     counts = await store.read_indexes(Get(*due, count_only=True), Get(*active, count_only=True))

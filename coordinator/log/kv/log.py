@@ -104,7 +104,6 @@ class KeyValueLog(ABC):
     full = ""
     """Always empty: heartbeats use the same store and report when it is full."""
     _journal_writes: JournalQueue
-    _is_reconciled: bool
     _ended_runs: PurgeBacklog
     _tombstone_purger: tombstones.TombstonePurger
 
@@ -217,7 +216,6 @@ class KeyValueLog(ABC):
         self._proposals = ProposalQueue(store)
         self._write_tasks = set()
         self._journal_writes = JournalQueue(store)
-        self._is_reconciled = False
         self._ended_runs = PurgeBacklog(store)
         self._tombstone_purger = tombstones.TombstonePurger(store)
         self._identity = store.identity
@@ -495,11 +493,7 @@ class KeyValueLog(ABC):
         return await journals.count_waiting(self._require_open(), now_ms)
 
     async def reconcile_due_times(self, after: RunId | None, limit: int) -> RunId | None:
-        after = await journals.reconcile_due_times(
-            self._require_open(), after, limit, is_first_pass=not self._is_reconciled
-        )
-        self._is_reconciled |= after is None
-        return after
+        return await journals.reconcile_due_times(self._require_open(), after, limit)
 
     async def oldest_run(self, after: RunId | None = None) -> RunId | None:
         return await journals.oldest(self._require_open(), after)

@@ -26,19 +26,6 @@ def remove_locks(monkeypatch, path, kind):
     monkeypatch.setattr(StoreSQL, path, build_without_locks)
 
 
-def remove_lock_of_aborts(monkeypatch):
-    """Make `put_if_absent` lock only the keys that it compares, as releases before 0.7.0 do."""
-    build = StoreSQL.put_if_absent
-
-    def build_without_lock(self, compares, *arguments):
-        locks = self._plan_locks([compare.key for compare in compares], ())
-        with monkeypatch.context() as patch:
-            patch.setattr(self, "_plan_locks", lambda *_: locks)
-            return build(self, compares, *arguments)
-
-    monkeypatch.setattr(StoreSQL, "put_if_absent", build_without_lock)
-
-
 def upsert(monkeypatch, path):
     """Make one write path overwrite a key that it has just found absent.
 

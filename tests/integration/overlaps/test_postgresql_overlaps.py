@@ -102,16 +102,10 @@ async def test_planted_missing_lock_is_detected(
         ("insert", "staged commit_lock"),
     ],
 )
-async def test_planted_upsert_is_detected(path, operation, database, monkeypatch):
+@pytest.mark.parametrize("decision", ["commit", "abort"])
+async def test_planted_upsert_is_detected(path, operation, decision, database, monkeypatch):
     planted_bugs.upsert(monkeypatch, path)
-    assert await count_violations(database, "decision", "commit", operation)
-
-
-async def test_planted_unlocked_abort_is_detected_beside_an_upsert(database, monkeypatch):
-    planted_bugs.upsert(monkeypatch, "insert_all")
-    assert not await count_violations(database, "decision", "abort", "commit_key")
-    planted_bugs.remove_lock_of_aborts(monkeypatch)
-    assert await count_violations(database, "decision", "abort", "commit_key")
+    assert await count_violations(database, "decision", decision, operation)
 
 
 async def test_member_returns_after_its_fresh_heartbeat_is_deleted(database, monkeypatch):
