@@ -401,8 +401,7 @@ class Snapshotter:
                 "transactions kept committing. This kind of log cannot hold them back, and needs "
                 "light traffic: use a PostgreSQL or SQLite log"
                 if freeze.is_optimistic
-                else "the log did not stay frozen: this process or a database is too slow, or a "
-                "process of a release before 0.4.0 writes to the SQLite log"
+                else "the log did not stay frozen: this process or a database is too slow"
             )
 
     async def _wait(self, name: str, xid: Xid, obstacle: Obstacle, deadline: float) -> None:

@@ -32,7 +32,7 @@ KEY_PLACEHOLDER = "key"
 """Stored instead of an argument's text if the key was derived from that argument."""
 to_json = msgspec.json.Encoder(order="deterministic", decimal_format="number").encode
 _MASKED = b"\xc1"
-"""Invalid MessagePack, which makes 0.3.0 skip a fingerprint that it would find to differ."""
+"""A prefix that a stored fingerprint with `masked` arguments may have."""
 _BLOCK = _MASKED * 2
 """Makes 0.9.0 skip the fingerprint of a block, which it would take for another function's."""
 _DIGEST = re.compile("…[0-9a-f]{4,12}")
@@ -76,11 +76,12 @@ class CallFingerprint(msgspec.Struct, frozen=True, array_like=True, omit_default
 
     An empty text marks an argument that cannot be compared, and is not stored. For each argument
     with pydantic models, `nulls` has a digest of the fields that were set to None. `unsaved` has
-    a second text for each argument with unsaved SQLAlchemy objects, which includes them. `masked`
-    exists only in the stored form, where it has the arguments whose text has a masked secret.
-    `required` names the parameters without a default, and is not stored. `untimed` has the texts
-    of `unsaved` with a placeholder for each column that is the time of the call, which a truncated
-    text would hide. A stored fingerprint may lack any field after `arguments`.
+    a second text for each argument with unsaved SQLAlchemy objects, which includes them. `untimed`
+    has the texts of `unsaved` with a placeholder for each column that is the time of the call,
+    which a truncated text would hide.
+
+    A stored fingerprint may lack any field after `arguments`, and may have some of its arguments in
+    `masked`. `unused` keeps the positions of the later fields.
 
     0.9.0 ignores `rows` and `origin`, which exist only in the stored form. `rows` is made from
     `found_rows`, which has the path's checksum and the identity of each ORM object by argument.
@@ -91,7 +92,7 @@ class CallFingerprint(msgspec.Struct, frozen=True, array_like=True, omit_default
     nulls: dict[str, str] = {}
     unsaved: dict[str, str] = {}
     masked: dict[str, str] = {}
-    required: frozenset[str] = frozenset()
+    unused: frozenset[str] = frozenset()
     untimed: dict[str, str] = {}
     rows: dict[str, RowsDigest] = {}
     origin: KeyOrigin | None = None
@@ -182,23 +183,16 @@ def name_checksum(function: str) -> bytes:
 def encode_fingerprint(fingerprint: CallFingerprint, origin: KeyOrigin | None = None) -> bytes:
     """Return the suffix to append to an attachment, or nothing if it would be too long."""
     comparable = {name: text for name, text in fingerprint.arguments.items() if text}
-    masked = {n: text for n, text in _mask_texts(comparable).items() if text != comparable[n]}
-    arguments = {name: text for name, text in comparable.items() if name not in masked}
-    unsaved = _mask_texts(fingerprint.unsaved)
-    untimed = _mask_texts(fingerprint.untimed)
     stored = CallFingerprint(
         fingerprint.function,
-        arguments,
+        _mask_texts(comparable),
         fingerprint.nulls,
-        unsaved,
-        masked,
-        untimed=untimed,
+        _mask_texts(fingerprint.unsaved),
+        untimed=_mask_texts(fingerprint.untimed),
         rows=_summarize_rows(fingerprint.found_rows),
         origin=origin,
     )
-    # 0.3.0 takes a missing argument for a new parameter, or for the default if there is one.
-    prefix = b"" if masked.keys() <= fingerprint.required else _MASKED
-    data = (prefix if fingerprint.function else _BLOCK) + msgspec.msgpack.encode(stored)
+    data = (b"" if fingerprint.function else _BLOCK) + msgspec.msgpack.encode(stored)
     if len(data) > MAX_FINGERPRINT_BYTES:
         return b""
     return (

@@ -64,7 +64,7 @@ MAX_QUERY_SECONDS = 5.0
 
 _NOT_PUBLISHED = (
     "the transaction's owner has not published its session: the branch has just changed, or the "
-    "owner runs an older release or has very many slow transactions"
+    "owner has very many slow transactions"
 )
 _MAY_HAVE_ENLISTED = "the transaction's owner has not reported recently whether it has enlisted it"
 

@@ -16,7 +16,6 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from contextlib import asynccontextmanager
 
-import msgspec
 from msgspec.structs import replace
 
 from syncpoint.coordinator.errors import TransactionError, one_line
@@ -29,7 +28,7 @@ from syncpoint.coordinator.log.base import (
 )
 from syncpoint.coordinator.log.directory import read_entry
 from syncpoint.coordinator.log.incidents import leftovers_incident
-from syncpoint.coordinator.model import FINISHED, Branch, LogId, Verdict, Xid, id_time_ms
+from syncpoint.coordinator.model import FINISHED, Branch, LogId, Verdict, id_time_ms
 from syncpoint.coordinator.participant import Participant, ParticipantBinding
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.stores.postgresql.quoting import hex_text
@@ -63,18 +62,6 @@ async def adopt_outbox_batches(
     """Assign a restored database's unfinished relay batches to the log that now has their keys."""
     if await execute(_HAS_OUTBOX):
         await execute(_ADOPT_BATCHES.format(original=hex_text(original), log=hex_text(log)))
-
-
-async def retire_transactional_ids(log: Log, original: LogId) -> None:
-    """Keep processes of earlier releases from taking over the original's Kafka producers.
-
-    They take over any id whose timeout they need, so each assignment gets a timeout of zero.
-    """
-    for name, note in (await log.read_metadata()).items():
-        if note.startswith(f'["{Xid.prefix(original)}'):
-            transactional_id, _, *rest = msgspec.json.decode(note)
-            retired = msgspec.json.encode([transactional_id, 0, *rest])
-            await log.exchange(name, retired.decode(), note)
 
 
 class OriginalBranches:

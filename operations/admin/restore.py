@@ -54,7 +54,6 @@ from .original import (
     OriginalBranches,
     adopt_outbox_batches,
     read_copied_records,
-    retire_transactional_ids,
 )
 
 _TIMEOUT = 30.0
@@ -145,7 +144,6 @@ async def complete_restore(
             elif stage != _INSTALLED:  # services may have used the installed log since
                 report(_install_file(log.path, directory / log_part.file, log_part, manifest))
             identity = await log.open()
-            await retire_transactional_ids(log, binding.log)
             for participant in parts:
                 await adopt_outbox_batches(partial(_execute, participant), binding.log, identity.id)
             report(await _finish_transactions(log, parts))

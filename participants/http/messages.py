@@ -147,14 +147,14 @@ class SecondPhaseResponse(msgspec.Struct, frozen=True):
     Attributes:
         left: Why any branch is missing from `endings`. Its outcome is unknown.
         known: The abandoned calls that this process received as part of the transaction.
-        carried: Whether the request's `CALL_HEADER` arrived. None from release 0.1.0.
+        carried: Whether the request's `CALL_HEADER` arrived.
     """
 
     transaction: TransactionId
     endings: dict[BranchId, BranchOutcome]
     left: str = ""
     known: tuple[str, ...] = ()
-    carried: bool | None = None
+    carried: bool = False
 
 
 _Message = TypeVar("_Message", CallMessage, VotesMessage, SecondPhaseRequest, SecondPhaseResponse)

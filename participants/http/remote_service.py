@@ -203,7 +203,7 @@ class RemoteService:
         if result is None:
             may_be_outside = was_sent and self.name not in self._urls_that_voted
         else:
-            may_be_outside = result.carried is False and call.call not in result.known
+            may_be_outside = not result.carried and call.call not in result.known
         if may_be_outside:
             unknown = self._record_unknown_outcome(transaction, call, "has not answered")
             transaction.doom(TransactionAborted(str(unknown), transaction_id=self._id))
@@ -312,10 +312,7 @@ class RemoteService:
         is_error = status >= 300
         if result is None:
             return status >= 500 and self.name in self._urls_that_voted
-        header_arrives = (
-            self.name in self._urls_that_voted if result.carried is None else result.carried
-        )
-        return call.call in result.known or (is_error and header_arrives)
+        return call.call in result.known or (is_error and result.carried)
 
     async def _abandon_and_query(
         self, call: CallMessage, seconds: float = CALL_QUERY_TIMEOUT
@@ -328,7 +325,7 @@ class RemoteService:
                 )
         except (TransactionError, TimeoutError):
             return None
-        self._header_arrives = self._header_arrives or bool(result.carried)
+        self._header_arrives = self._header_arrives or result.carried
         return result
 
     def _read_votes(

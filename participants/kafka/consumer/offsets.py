@@ -48,9 +48,7 @@ class CopyMark(StrEnum):
     """The start of the metadata of an offset that is only a copy of a position's row."""
 
     LIVE = "syncpoint"
-    """The copy may be behind. Releases up to 0.7.0 refuse it, as the offset of another topic."""
-    LIVE_WITH_RESET = "syncpoint-live"
-    """Like `LIVE`, but those releases trust it. With `reset`, they would jump to an end instead."""
+    """The copy may be behind. Stored offsets also have this mark as `syncpoint-live`."""
     FINAL = "syncpoint-final"
     """The exact copy that a clean stop leaves."""
 
@@ -78,7 +76,8 @@ class Position(NamedTuple):
         if copy := re.fullmatch(r"(syncpoint(?:-live|-final)?):row(\d+):0:(\d+)", metadata or ""):
             if int(copy[2]) != offset:  # a tool has moved the offset, and kept its metadata
                 return cls(offset)
-            return cls(offset, initial_partitions=int(copy[3]), copy=CopyMark(copy[1]))
+            mark = CopyMark(copy[1].removesuffix("-live"))
+            return cls(offset, initial_partitions=int(copy[3]), copy=mark)
         match = re.fullmatch(r"syncpoint:(\w*):(\d+):(\d+)", metadata or "")
         return cls(offset, match[1], int(match[2]), int(match[3])) if match else cls(offset)
 

@@ -49,9 +49,8 @@ class BatchPublisher:
     stops publishing, and its error names the rows to check and the statement that removes the
     intent. A relay that is stopped removes its intent first.
 
-    A batch can be published twice after a crash if its relay, or a process of release 0.4.0 or
-    earlier, has a shorter `key_retention` than the next relay, or if a relay of release 0.2.0,
-    which ignores intents, takes over.
+    A batch can be published twice after a crash if its relay has a shorter `key_retention` than
+    the next relay.
     """
 
     def __init__(self, coordinator: Coordinator, outbox: Outbox) -> None:

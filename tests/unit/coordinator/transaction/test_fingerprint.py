@@ -33,6 +33,7 @@ from syncpoint import AlreadyDecided, ConfigurationError, Coordinator, Idempoten
 from syncpoint.coordinator.transaction.fingerprint_codec import (
     CallFingerprint,
     encode_fingerprint,
+    name_checksum,
     split_attachment,
 )
 from syncpoint.participants.memory import Memory
@@ -570,3 +571,14 @@ def test_fingerprint_is_stored_after_any_attachment() -> None:
         "as programs of before read it"
     )
     assert encode_fingerprint(CallFingerprint("pay()", {"who": "a" * 70_000})) == b""
+
+
+def test_stored_fingerprint_with_separate_masked_arguments_is_read() -> None:
+    data = b"\xc1\x97\xa5pay()\x81\xa6amount\xa15\x80\x80"
+    data += b'\x81\xa8password\xa9"\xe2\x80\xa69266"\x90\x80'
+    framed = data + len(data).to_bytes(2, "big")
+    suffix = bytes(b" \t\n\r"[byte >> shift & 3] for byte in framed for shift in (6, 4, 2, 0))
+    requested = CallFingerprint("pay()", {"amount": "5", "password": '"hunter2"'})
+    stored = split_attachment(b"7" + suffix + name_checksum("pay()"))
+    assert stored.fingerprint == CallFingerprint("pay()", {"amount": "5", "password": '"…9266"'})
+    assert stored == split_attachment(b"7" + encode_fingerprint(requested))

@@ -1,17 +1,15 @@
-"""The stored form of a position from a broker without topic ids."""
+"""The stored forms of a position."""
 
 from __future__ import annotations
 
-import re
-
-from syncpoint.participants.kafka.consumer.offsets import Position
-
-PATTERN_OF_0_8_0 = r"syncpoint:(\w+):(\d+):(\d+)"
+from syncpoint.participants.kafka.consumer.offsets import CopyMark, Position
 
 
-def test_position_without_topic_id_is_an_operators_offset_to_0_8_0() -> None:
-    """That release would stop at any id that differs from the broker's."""
+def test_position_without_topic_id_round_trips() -> None:
     position = Position(7, "", 0, 3)
-    offset, metadata = position.encode()
-    assert Position.decode(offset, metadata) == position
-    assert re.fullmatch(PATTERN_OF_0_8_0, metadata) is None
+    assert Position.decode(*position.encode()) == position
+
+
+def test_live_copy_is_read_with_either_mark() -> None:
+    for metadata in ("syncpoint:row7:0:3", "syncpoint-live:row7:0:3"):
+        assert Position.decode(7, metadata) == Position(7, initial_partitions=3, copy=CopyMark.LIVE)
