@@ -65,6 +65,16 @@ groups:
           runbook: docs/operations/troubleshooting.md#syncpointunreadable
           runbook_url: '{{ or $externalLabels.syncpoint_manual "http://127.0.0.1:8000" }}/operations/troubleshooting/#syncpointunreadable'
 
+      - alert: SyncpointUnsupportedRelease
+        expr: max(syncpoint_unsupported_members) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Processes run a release that is too old to share the decision log ({{ $value }} affected)
+          description: No newer process can start until they stop. `syncpoint members` names them.
+          runbook: docs/operations/troubleshooting.md#syncpointunsupportedrelease
+          runbook_url: '{{ or $externalLabels.syncpoint_manual "http://127.0.0.1:8000" }}/operations/troubleshooting/#syncpointunsupportedrelease'
+
       - alert: SyncpointParticipantDown
         expr: max by (job, participant) (syncpoint_participant_up) == 0
         for: 1m

@@ -81,6 +81,7 @@ CAUSES = {
     "SyncpointRestored": (f'needs_person{{why="{incident_kind(RESTORE)}"}}', "0x9 1", "1x8 0 0"),
     "SyncpointPromoted": (f'needs_person{{why="{incident_kind(PROMOTION)}"}}', "0x9 1", "1x8 0 0"),
     "SyncpointUnreadable": ("unreadable_records", "1x10", "0x10"),
+    "SyncpointUnsupportedRelease": ("unsupported_members", "1x10", "0x9 1"),
     "SyncpointParticipantDown": ('participant_up{participant="a"}', "0x10", "1x9 0"),
     "SyncpointSlots": ("prepared_slots_used", "81x10", "80x10"),
     "SyncpointLogSlow": ('log_failures_total{work="decide"}', "0+1x10", "3x10"),
