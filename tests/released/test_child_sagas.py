@@ -51,10 +51,10 @@ def test_child_that_0_2_0_started_is_cancelled_after_its_step_ran_again(v0_2_0, 
 ROUNDING = """
 import asyncio, decimal, os, sys
 from syncpoint import Coordinator, SagaCompensated, Sagas, TransactionError
-from syncpoint.testing import QUICK
+from syncpoint.testing import FAST_SETTINGS
 
 decimal.getcontext().rounding = sys.argv[2]
-coordinator = Coordinator("sqlite:///log.db", cluster="shop", settings=QUICK)
+coordinator = Coordinator("sqlite:///log.db", cluster="shop", settings=FAST_SETTINGS)
 sagas = Sagas(coordinator, service="shop")
 
 @sagas.saga

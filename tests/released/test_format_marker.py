@@ -19,13 +19,13 @@ from zoneinfo import ZoneInfo
 import psycopg
 from syncpoint import Coordinator, Sagas
 from syncpoint.postgres import PostgreSQL
-from syncpoint.testing import QUICK
+from syncpoint.testing import FAST_SETTINGS
 
 action, kind, *urls = sys.argv[1:]
 AT = datetime(2027, 3, 18, 9, tzinfo=ZoneInfo("Europe/Lisbon"))
 databases = [PostgreSQL("db", url) for url in urls]
 LOG = "sqlite:///log.db"
-coordinator = Coordinator(LOG, cluster="shop", participants=databases, settings=QUICK)
+coordinator = Coordinator(LOG, cluster="shop", participants=databases, settings=FAST_SETTINGS)
 sagas = Sagas(coordinator, service="shop")
 
 async def transactional() -> datetime:

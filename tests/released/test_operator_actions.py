@@ -12,9 +12,9 @@ pytestmark = pytest.mark.long
 WORKER = """
 import asyncio, os
 from syncpoint import Coordinator, Sagas, TransactionError, Unknown
-from syncpoint.testing import QUICK
+from syncpoint.testing import FAST_SETTINGS
 
-coordinator = Coordinator("sqlite:///log.db", cluster="shop", settings=QUICK)
+coordinator = Coordinator("sqlite:///log.db", cluster="shop", settings=FAST_SETTINGS)
 sagas = Sagas(coordinator, service="shop")
 
 @sagas.step

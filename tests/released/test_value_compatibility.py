@@ -16,7 +16,7 @@ from typing import Any
 from zoneinfo import ZoneInfo
 from pydantic import BaseModel
 from syncpoint import Coordinator, Sagas
-from syncpoint.testing import QUICK
+from syncpoint.testing import FAST_SETTINGS
 
 class Change(BaseModel):
     email: str | None = None
@@ -29,7 +29,7 @@ class Visit:
 
 action, zoned = sys.argv[1:]
 visit = Visit(datetime(2027, 3, 18, 9, tzinfo=ZoneInfo("Europe/Lisbon")), {1, 2})
-coordinator = Coordinator("sqlite:///log.db", cluster="shop", settings=QUICK)
+coordinator = Coordinator("sqlite:///log.db", cluster="shop", settings=FAST_SETTINGS)
 sagas = Sagas(coordinator, service="shop")
 
 @sagas.step(harmless=True)

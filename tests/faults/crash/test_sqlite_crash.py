@@ -20,7 +20,7 @@ from syncpoint.coordinator.log.sqlite import SQLiteLog, file
 from syncpoint.coordinator.log.sqlite.lock_file import FileLock
 from syncpoint.coordinator.model import ABORT
 from syncpoint.participants.memory import Memory
-from syncpoint.testing import QUICK
+from syncpoint.testing import FAST_SETTINGS
 from tests.faults.crash.sqlite_process import (
     Process,
     commit,
@@ -344,7 +344,9 @@ async def test_full_disk_rejects_new_work_and_releases_locks(
 ) -> None:
     monkeypatch.setattr("syncpoint.coordinator.log.sqlite.writer.DISK_FULL_PROBE_INTERVAL", 0.01)
     a, b = Memory("a"), Memory("b")
-    shop = Coordinator(f"sqlite:///{path}", cluster="shop", participants=[a, b], settings=QUICK)
+    shop = Coordinator(
+        f"sqlite:///{path}", cluster="shop", participants=[a, b], settings=FAST_SETTINGS
+    )
     sagas = Sagas(shop)
 
     @sagas.saga

@@ -392,7 +392,7 @@ async def test_relay_finishes_the_batch_that_its_original_began(
     async with shop.coordinator:
         await shop.send(topic, [("key", 1)])
         async with shop.coordinator.transaction():
-            publisher = BatchPublisher(shop.coordinator, shop.events.outbox)
+            publisher = BatchPublisher(shop.coordinator, shop.events._outbox)
             await publisher.create(await shop.ledger.connection(), [])
     await restore(stock_server, await source.back_up("dump", stock_server), copy)
     shop = Shop(copy.urls["ledger"], broker.bootstrap_servers, log=copy.log)

@@ -23,8 +23,7 @@ from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.coordinator.stores.etcd import endpoint
 from syncpoint.coordinator.stores.etcd.messages import RESTORE_COUNTER_SLACK, EtcdURL
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
-from syncpoint.testing import QUICK as QUICKLY
-from syncpoint.testing import Memory
+from syncpoint.testing import FAST_SETTINGS, Memory
 from tests.support.held_clock import clock_held
 from tests.support.marks import long
 from tests.support.servers.etcd import administer, connected, get_open_error
@@ -250,7 +249,7 @@ class TestWithoutRoot:
     async def test_coordinator_reconnects_without_status(self, guarded: EmbeddedEtcd) -> None:
         url, a, b = as_user(guarded, APP, "shop/service"), Memory("a"), Memory("b")
         async with Coordinator(
-            url, cluster="shop", participants=[a, b], settings=QUICKLY
+            url, cluster="shop", participants=[a, b], settings=FAST_SETTINGS
         ) as coordinator:
             for number in range(2):
                 async with coordinator.transaction():

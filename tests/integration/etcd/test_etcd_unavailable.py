@@ -11,7 +11,7 @@ from syncpoint import Coordinator
 from syncpoint.coordinator.embedded.etcd import QUICK as QUICK_ELECTION
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
 from syncpoint.coordinator.errors import LogUnavailable
-from syncpoint.testing import QUICK, Memory
+from syncpoint.testing import FAST_SETTINGS, Memory
 from tests.support.servers.etcd import administer, new_prefix
 from tests.support.waiting import until
 
@@ -28,7 +28,9 @@ def begin_error(coordinator: Coordinator) -> str:
 async def test_no_transaction_begins_without_majority(etcd_three: EmbeddedEtcd) -> None:
     a, b = Memory("a"), Memory("b")
     url = etcd_three.url(new_prefix())
-    async with Coordinator(url, cluster="shop", participants=[a, b], settings=QUICK) as coordinator:
+    async with Coordinator(
+        url, cluster="shop", participants=[a, b], settings=FAST_SETTINGS
+    ) as coordinator:
         for node in etcd_three.each[:2]:
             await asyncio.to_thread(node.kill)
         assert "no transaction can begin" in await until(lambda: begin_error(coordinator))
@@ -39,7 +41,7 @@ async def test_no_transaction_begins_without_majority(etcd_three: EmbeddedEtcd) 
 
         async def commit() -> bool:
             with suppress(LogUnavailable):
-                async with coordinator.transaction(timeout=QUICK.max_timeout):
+                async with coordinator.transaction(timeout=FAST_SETTINGS.max_timeout):
                     await a.put("x", 1)
                     await b.put("x", 1)
                 return True
@@ -57,7 +59,9 @@ async def test_coordinator_closes_after_password_change() -> None:
             administer(etcd[0], "auth/user/grant", user=user, role="root")
         administer(etcd[0], "auth/enable")
         url = etcd.url("shop").replace("etcd://", "etcd://app:first@")
-        coordinator = Coordinator(url, cluster="shop", participants=[Memory("a")], settings=QUICK)
+        coordinator = Coordinator(
+            url, cluster="shop", participants=[Memory("a")], settings=FAST_SETTINGS
+        )
         async with coordinator:
             token = administer(etcd[0], "auth/authenticate", name="root", password="first")["token"]
             administer(etcd[0], "auth/user/changepw", token=token, name="app", password="second")

@@ -17,7 +17,7 @@ import pytest
 from fastapi import Depends
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from syncpoint.testing import assert_atomic, lose_answer, refuse, unreachable
+from syncpoint.testing import assert_atomic, lose_response, unreachable, vote_no
 from tests.integration.howto.serving import BALANCE, ExampleDatabases, load
 from tests.support.held_clock import clock_held
 from tests.support.waiting import PATIENCE, until
@@ -113,7 +113,7 @@ async def test_fastapi_overload_is_503_with_its_delay(
 async def test_fastapi_retryable_abort_is_503(
     client: httpx.AsyncClient, example: ModuleType, shop: ExampleDatabases
 ) -> None:
-    with refuse(example.ledger, "too many locks", retryable=True, times=3):
+    with vote_no(example.ledger, "too many locks", retryable=True, times=3):
         response = await post(client, "/transfers", "k", "a1", "bob", 1)
     assert response.status_code == 503 and response.headers["Retry-After"] == "1", response.text
     assert response.json() == {"error": "try again"}
@@ -129,7 +129,7 @@ async def test_fastapi_session_can_be_enlisted_again(
 ) -> None:
     stubborn = example.coordinator.transactional(timeout=60, attempts=2)
     example.app.post("/stubborn")(stubborn(example.transfer.__wrapped__))
-    with refuse(example.ledger, "too many locks", retryable=True):
+    with vote_no(example.ledger, "too many locks", retryable=True):
         response = await post(client, "/stubborn", "k", "a1", "bob", 1)
     assert response.status_code == 200, response.text
     assert shop.balance("a1") == BALANCE - 1 and shop.entries() == {"k": 1}
@@ -142,10 +142,10 @@ async def test_fastapi_current_user_and_committing_repository_are_atomic(
         return await client.post(f"{path}?target=bob&amount=30", headers={"X-User": user})
 
     assert (await pay("unknown")).status_code == 401
-    with refuse(example.ledger, "a deferred constraint"):
+    with vote_no(example.ledger, "a deferred constraint"):
         assert (await pay("a1")).status_code == 409
     assert shop.balance("a1") == BALANCE and shop.entries() == {}
-    with refuse(example.ledger, "too many locks", retryable=True, times=2):
+    with vote_no(example.ledger, "too many locks", retryable=True, times=2):
         assert (await pay("a1")).json() == {"balance": BALANCE - 30}
     # More requests than the engine's pool wait for one row, maybe beyond the example's timeout.
     patient = example.coordinator.transactional(timeout=PATIENCE, attempts=1)
@@ -168,7 +168,7 @@ async def test_fastapi_dependency_begin_block_commits_with_endpoint(
     example.app.dependency_overrides[example.get_session] = get_session
     example.withdraw = withdraw_without_commit
     pay = partial(client.post, "/payments?target=bob&amount=30", headers={"X-User": "a1"})
-    with refuse(example.ledger, "a deferred constraint"):
+    with vote_no(example.ledger, "a deferred constraint"):
         assert (await pay()).status_code == 409
     assert (await pay()).status_code == 200
     assert shop.balance("a1") == BALANCE - 30 and shop.entries() == {"a1": 1}
@@ -177,7 +177,7 @@ async def test_fastapi_dependency_begin_block_commits_with_endpoint(
 async def test_fastapi_non_retryable_abort_is_409(
     client: httpx.AsyncClient, example: ModuleType, shop: ExampleDatabases
 ) -> None:
-    with refuse(example.ledger, "a deferred constraint"):
+    with vote_no(example.ledger, "a deferred constraint"):
         response = await post(client, "/transfers", "k", "a1", "bob", 1)
     assert (response.status_code, response.json()) == (409, {"error": "rolled back"})
     assert "Retry-After" not in response.headers
@@ -192,7 +192,7 @@ async def test_fastapi_unknown_outcome_is_202_and_can_be_polled(
     )
     example.app.post("/hurried")(hurried(example.transfer.__wrapped__))
     with (
-        lose_answer(example.coordinator, "propose", times=10_000) as fault,
+        lose_response(example.coordinator, "propose", times=10_000) as fault,
         clock_held(until=lambda: fault.struck),
     ):
         response = await post(client, "/hurried", "k", "a1", "bob", 1)
@@ -226,7 +226,7 @@ async def test_fastapi_dependency_commits_before_response_only_in_function_scope
 
     example.app.post("/in-time", dependencies=[Depends(begun, scope="function")])(endpoint)
     example.app.post("/too-late", dependencies=[Depends(begun)])(endpoint)
-    with refuse(example.ledger):
+    with vote_no(example.ledger):
         assert (await client.post("/in-time")).status_code == 409
-    with refuse(example.ledger), pytest.raises(RuntimeError, match="response already started"):
+    with vote_no(example.ledger), pytest.raises(RuntimeError, match="response already started"):
         await client.post("/too-late")

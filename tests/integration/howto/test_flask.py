@@ -11,7 +11,7 @@ from functools import partial
 import pytest
 from werkzeug.test import TestResponse
 
-from syncpoint.testing import lose_answer, refuse, unreachable
+from syncpoint.testing import lose_response, unreachable, vote_no
 from tests.integration.howto.page import reference, snippets
 from tests.integration.howto.serving import (
     BALANCE,
@@ -69,7 +69,7 @@ def test_flask_maps_outcomes_to_responses(
         return client.post("/transfers", json=order, headers={"Idempotency-Key": "k"})
 
     with example.coordinator.blocking:
-        with refuse(example.ledger, "too many locks", retryable=True):
+        with vote_no(example.ledger, "too many locks", retryable=True):
             response = post()
         assert (response.status_code, response.headers["Retry-After"]) == (503, "1")
         assert response.json == {"error": "try again"}
@@ -79,12 +79,12 @@ def test_flask_maps_outcomes_to_responses(
         assert (response.status_code, response.headers["Retry-After"]) == (503, "1")
         assert response.json == {"error": "try again"}
         monkeypatch.setattr(example, "transfer", patient)
-        with refuse(example.ledger, "a deferred constraint"):
+        with vote_no(example.ledger, "a deferred constraint"):
             response = post()
         assert (response.status_code, response.json) == (409, {"error": "rolled back"})
         monkeypatch.setattr(example, "transfer", hurried)
         with (
-            lose_answer(example.coordinator, "propose", times=10_000) as fault,
+            lose_response(example.coordinator, "propose", times=10_000) as fault,
             clock_held(until=lambda: fault.struck),
         ):
             response = post()
@@ -109,10 +109,10 @@ def test_flask_factory_commits_both_binds_or_neither(
         post = partial(app.test_client().post, f"/accounts/{source}/transfers", json=order)
         with coordinator.blocking:
             for participant in coordinator.participants:
-                with refuse(participant):
+                with vote_no(participant):
                     assert post().status_code == 500
                 assert shop.balance(source) == BALANCE and source not in shop.entries()
-            with refuse(coordinator.participant("ledger"), retryable=True):
+            with vote_no(coordinator.participant("ledger"), retryable=True):
                 assert post().json == {"balance": BALANCE - 30}
     assert shop.entries() == {"a1": 1, "a2": 1}
 

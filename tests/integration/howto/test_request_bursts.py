@@ -92,7 +92,7 @@ async def test_session_and_outbox_serve_a_burst(
     monkeypatch.setenv("DATABASE_URL", url)
     monkeypatch.setenv("KAFKA_SERVERS", broker.bootstrap_servers)
     service = runpy.run_path(str(Path(__file__).with_name("session_shop.py")))
-    await service["events"].outbox.create()
+    await service["events"]._outbox.create()
     await send_burst(
         service["app"],
         service["get_session"],

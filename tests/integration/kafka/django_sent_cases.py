@@ -55,7 +55,7 @@ def read_values(**options):
 def test_migration_has_its_deployed_statements_and_outbox_reads_the_test_database(db):
     assert schema_statements(closed) == DEPLOYED_STATEMENTS
     query = "SELECT current_database() AS name"
-    rows = asyncio.run(closed_events.outbox.fetch_for_monitoring(query))
+    rows = asyncio.run(closed_events._outbox.fetch_for_monitoring(query))
     assert rows == [{"name": connection.settings_dict["NAME"]}]
 
 

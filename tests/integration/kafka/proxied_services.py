@@ -79,7 +79,7 @@ class OrderService:
         )
         await coordinator.open(sweep=False)
         stack.push_async_callback(coordinator.close)
-        await events.cluster()
+        await events._connect_cluster()
         return coordinator, database, events
 
     async def _start(self, stack: AsyncExitStack) -> None:
@@ -157,7 +157,7 @@ class OrderService:
 
     async def _fetch_stable_offsets(self) -> list[int]:
         request = requests.fetch_offsets(self.source, {self.source: [0]}, stable=True)
-        cluster = await self.events.cluster()
+        cluster = await self.events._connect_cluster()
         ((_, partitions),) = (await cluster.request_group_coordinator(self.source, request)).topics
         return [offset for _, offset, *_, code in partitions if not code]
 

@@ -208,7 +208,7 @@ async def test_consumer_waits_for_in_doubt_offset(
             await billing.enter(record)
 
         async with running(billing.consumer(topic), enter):
-            cluster = await events.cluster()
+            cluster = await events._connect_cluster()
             with pytest.raises(Exception, match="UNSTABLE_OFFSET_COMMIT"):
                 await fetch_positions(cluster, billing.group, topic, [0], stable=True)
             await until(lambda: caplog.text.count("UNSTABLE_OFFSET_COMMIT") >= 3)

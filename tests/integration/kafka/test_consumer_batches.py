@@ -125,7 +125,9 @@ async def test_bad_record_stops_the_consumer_after_the_records_before_it(
         with pytest.raises(ZeroDivisionError, match="mine"):
             await asyncio.wait_for(consumer.run(forward), PATIENCE)
         await wait_for_markers(servers)
-        positions = await fetch_positions(await events.cluster(), topic, topic, [0], stable=True)
+        positions = await fetch_positions(
+            await events._connect_cluster(), topic, topic, [0], stable=True
+        )
     assert offsets == [0, 1, 2, 3, 4, 5, 6, 4, 5, 6]
     assert positions[0].offset == 6
     assert [note for (note,) in query(database, "SELECT note FROM entry ORDER BY 1")] == notes(0, 6)

@@ -40,7 +40,7 @@ class Reader:
         self.handled.append(record.value.decode())
 
     async def positions(self) -> dict[int, Position]:
-        cluster = await self.events.cluster()
+        cluster = await self.events._connect_cluster()
         return await fetch_positions(cluster, self.topic, self.topic, [0, 1], stable=False)
 
     async def until_committed(self, *offsets: int) -> None:
@@ -144,7 +144,7 @@ async def test_start_latest_reads_topic_created_later_from_beginning(
     await publish(reader.servers, later, ["first"])
 
     async def is_committed() -> bool:
-        cluster = await reader.events.cluster()
+        cluster = await reader.events._connect_cluster()
         found = await fetch_positions(cluster, reader.topic, later, [0], stable=False)
         return bool(found) and found[0].offset == 1
 

@@ -145,7 +145,7 @@ def test_blocking_send_after_deadline_is_rejected(store: SendingService) -> None
     ):
         store.events.blocking.send(store.topic, b"one").result()
         expire(transaction)
-        until_blocking(lambda: transaction.expired)
+        until_blocking(lambda: transaction.is_expired)
         with pytest.raises(TransactionError):
             store.events.blocking.send(store.topic, b"two")
     assert asyncio.run(read_committed(store.servers, store.topic)) == []

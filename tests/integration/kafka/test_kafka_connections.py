@@ -66,7 +66,7 @@ async def test_transaction_commits_while_connection_is_throttled(
     coordinator = Coordinator("memory:", cluster="shop", participants=[events])
     count = 0
     async with quota(broker, 100.0), coordinator:
-        cluster = await events.cluster()
+        cluster = await events._connect_cluster()
         async with asyncio.timeout(PATIENCE):
             while not throttled_connections(cluster):
                 async with coordinator.transaction(timeout=5 * PATIENCE):
@@ -92,7 +92,7 @@ async def test_deadline_during_throttling_names_quota(broker: Brokers, topic: st
     events = Kafka(NAME, broker.bootstrap_servers, mode="prepared", request_timeout=600)
     coordinator = Coordinator("memory:", cluster="shop", participants=[events])
     async with quota(broker, 5000.0), coordinator:
-        cluster = await events.cluster()
+        cluster = await events._connect_cluster()
         async with asyncio.timeout(PATIENCE):
             while not throttled_connections(cluster):
                 async with coordinator.transaction(timeout=5 * PATIENCE):

@@ -164,7 +164,7 @@ async def test_unanswered_request_is_given_up_before_the_deadline(
         return send(connection, request, deadline)
 
     async with store.coordinator:
-        cluster = await store.events.cluster()
+        cluster = await store.events._connect_cluster()
         await cluster.get_partitions(topic)
         impatient = msgspec.structs.replace(cluster._config, request_timeout=2)
         cluster._config = cluster._connections._config = impatient

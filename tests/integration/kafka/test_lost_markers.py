@@ -113,7 +113,7 @@ async def shop(
     shop = MarkerlessProducer(broker.bootstrap_servers, topic, new_topic(broker), tmp_path)
     async with unverified_partitions(broker):
         await shop.coordinator.open(sweep=False)
-        cluster = await shop.events.cluster()
+        cluster = await shop.events._connect_cluster()
         send = cluster.request_coordinator
 
         async def divert(name: str, request: requests.KafkaRequest, *rest: float):
@@ -173,7 +173,7 @@ async def test_lost_marker_of_single_use_id(shop: MarkerlessProducer, commit: bo
 async def test_lost_marker_of_offsets(
     shop: MarkerlessProducer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster, group = await shop.events.cluster(), shop.topic
+    cluster, group = await shop.events._connect_cluster(), shop.topic
     send = cluster.request_coordinator
 
     async def omit(name: str, request: requests.KafkaRequest, *rest: float):

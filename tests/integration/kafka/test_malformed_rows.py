@@ -147,4 +147,4 @@ async def test_undecodable_text_blocks_no_other_topic(
         assert await relay.once() == 3
     first = rows(url)[0]
     assert list(relay.held) == [first]
-    assert [each.first_id for each in await shop.events.outbox.backlog()] == [first]
+    assert [each.first_id for each in await shop.events._outbox.backlog()] == [first]

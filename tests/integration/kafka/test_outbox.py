@@ -177,10 +177,10 @@ async def test_outbox_works_with_custom_row_factory(database: str) -> None:
     coordinator = Coordinator("memory:", cluster="shop", participants=[ledger, events])
     async with coordinator, coordinator.transaction():
         await events.send("t", b"1")
-    assert events.outbox is not None
+    assert events._outbox is not None
     ((topic, count, _, age),) = [
         (backlog.topic, backlog.rows, backlog.first_id, backlog.oldest_seconds)
-        for backlog in await events.outbox.backlog()
+        for backlog in await events._outbox.backlog()
     ]
     assert (topic, count) == ("t", 1) and 0 <= age < 30
 
@@ -194,8 +194,8 @@ def test_outbox_database_is_resolved_by_name_from_config(database: str, tmp_path
     )
     coordinator = Coordinator.from_config(path)
     events, ledger = coordinator.participants
-    assert isinstance(events, Kafka) and events.outbox is not None
-    assert events.outbox.database is ledger
+    assert isinstance(events, Kafka) and events._outbox is not None
+    assert events._outbox.database is ledger
 
 
 def create_coordinator(*participants: Any) -> None:
@@ -234,16 +234,16 @@ def test_outbox_rejects_second_participant_for_same_cluster() -> None:
 
 async def test_outbox_without_coordinator_is_reported() -> None:
     events = Kafka("events", UNREACHABLE_BROKER, mode="outbox", outbox="ledger")
-    assert events.outbox is not None
+    assert events._outbox is not None
     with pytest.raises(ConfigurationError, match="once both are in Coordinator"):
-        await events.outbox.backlog()
+        await events._outbox.backlog()
 
 
 async def test_outbox_check_reports_missing_table_and_old_rows(database: str) -> None:
     query(database, f"DROP TABLE IF EXISTS {TABLE}")
     ledger = PostgreSQL("ledger", database)
-    events = Kafka("events", "a:1", mode="outbox", outbox=ledger).outbox
-    audit = Kafka("audit", "b:1", mode="outbox", outbox=ledger).outbox
+    events = Kafka("events", "a:1", mode="outbox", outbox=ledger)._outbox
+    audit = Kafka("audit", "b:1", mode="outbox", outbox=ledger)._outbox
     assert events is not None and audit is not None
 
     async def check_outbox(outbox: Outbox) -> tuple[Level, str, str]:
@@ -264,5 +264,5 @@ async def test_outbox_check_reports_missing_table_and_old_rows(database: str) ->
     )
     assert healthy[0] is Level.OK
     wrong = PostgreSQL("ledger", f"postgresql://nobody@{CLOSED_ADDRESS}/none")
-    unreachable = Kafka("events", "a:1", mode="outbox", outbox=wrong).outbox
+    unreachable = Kafka("events", "a:1", mode="outbox", outbox=wrong)._outbox
     assert unreachable is not None and (await check_outbox(unreachable))[0] is Level.MUST_CHANGE

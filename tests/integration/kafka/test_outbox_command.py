@@ -115,7 +115,7 @@ async def test_server_has_30_seconds_to_count_the_backlog(database):
     )
     events = Kafka("events", UNREACHABLE_BROKER, outbox=PostgreSQL("ledger", database))
     try:
-        assert [row.topic for row in await events.outbox.backlog()] == ["30s"]
+        assert [row.topic for row in await events._outbox.backlog()] == ["30s"]
     finally:
         query(database, f"DROP VIEW {TABLE}")
 
@@ -127,10 +127,10 @@ async def test_outbox_works_in_a_database_that_lists_no_schema(database):
 
     query(database, f"DROP TABLE IF EXISTS {TABLE}")
     events = Kafka("events", UNREACHABLE_BROKER, outbox=WithoutSchemas("ledger", database))
-    assert events.outbox.schemas() == []
-    assert await events.outbox.create()
+    assert events._outbox.schemas() == []
+    assert await events._outbox.create()
     query(database, f"INSERT INTO {TABLE} (participant, topic) VALUES ('events', 'a')")
-    assert [(row.topic, row.rows) for row in await events.outbox.backlog()] == [("a", 1)]
+    assert [(row.topic, row.rows) for row in await events._outbox.backlog()] == [("a", 1)]
 
 
 def test_outbox_status_names_malformed_row_and_fix(database, tmp_path, capsys):

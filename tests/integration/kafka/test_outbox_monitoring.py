@@ -56,18 +56,18 @@ async def test_outbox_reads_agree_when_closed_open_or_on_another_loop(stock_data
         events = Kafka("events", CLOSED_ADDRESS, mode="outbox", outbox=shop)
         stack.callback(query, stock_database, 'DROP SCHEMA IF EXISTS "tenant {%}" CASCADE')
         query(stock_database, f"DROP TABLE IF EXISTS {TABLE}")
-        assert await events.outbox.create()
+        assert await events._outbox.create()
 
         async def inspect_broken(read):
             query(stock_database, f"ALTER TABLE {TABLE} DISABLE TRIGGER {TRIGGER}")
             return await read()
 
         query(stock_database, SET_UP)
-        closed = await inspect(events.outbox)
+        closed = await inspect(events._outbox)
         async with Coordinator("memory:", cluster="shop", participants=[shop, events]):
-            opened = await inspect_broken(lambda: inspect(events.outbox))
+            opened = await inspect_broken(lambda: inspect(events._outbox))
             elsewhere = await inspect_broken(
-                lambda: asyncio.to_thread(asyncio.run, inspect(events.outbox))
+                lambda: asyncio.to_thread(asyncio.run, inspect(events._outbox))
             )
     assert closed == opened == elsewhere
     findings, rows, was_repaired = closed

@@ -214,7 +214,7 @@ async def test_single_pass_waits_for_briefly_unwritable_partition(
     shop: Shop, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rounds, "PARTITION_RETRY_SECONDS", 0.0)
-    cluster = await shop.events.cluster()
+    cluster = await shop.events._connect_cluster()
     send_request = cluster.request
     faults = [KafkaUnavailable("the leader is not ready")]
 

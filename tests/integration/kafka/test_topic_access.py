@@ -54,7 +54,7 @@ def secured(tmp_path_factory):
 async def admin(secured):
     events = Kafka("events", secured.plain, mode="prepared")
     async with Coordinator("memory:", cluster="admin", participants=[events]):
-        cluster = await events.cluster()
+        cluster = await events._connect_cluster()
         await allow(cluster, TRANSACTIONAL_ID, "sp:", WRITE, DESCRIBE)
         await allow(cluster, TOPIC, "__", DESCRIBE)
         yield cluster

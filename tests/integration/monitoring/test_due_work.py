@@ -119,7 +119,7 @@ async def test_outbox_is_counted_up_to_a_limit_and_unknown_without_its_table(dat
     assert missing.count is None
     assert not missing.monitored
     assert "syncpoint outbox create events" in missing.problem
-    await events.outbox.create()
+    await events._outbox.create()
     insert = (
         "INSERT INTO syncpoint_outbox (participant, topic, created_at) "
         "SELECT %s, 'orders', now() - interval '2 days' FROM generate_series(1, %s)"
@@ -174,7 +174,7 @@ async def create_outbox(database):
     """Return a Kafka participant whose outbox has a row from an hour ago."""
     orders = PostgreSQL("orders", database)
     events = Kafka("events", "never-opened.invalid:9092", mode="outbox", outbox=orders)
-    await events.outbox.create()
+    await events._outbox.create()
     async with await psycopg.AsyncConnection.connect(database) as connection:
         await connection.execute(
             "INSERT INTO syncpoint_outbox (participant, topic, created_at) "

@@ -11,14 +11,16 @@ import pytest
 from syncpoint import Coordinator, Sagas
 from syncpoint._operations.admin.interventions import Intervention, apply_intervention
 from syncpoint.postgres import PostgreSQL
-from syncpoint.testing import QUICK
+from syncpoint.testing import FAST_SETTINGS
 from tests.support.waiting import PATIENCE, until
 
 
 @pytest.mark.parametrize(("commits_first", "result"), [(True, "committed"), (False, "by hand")])
 async def test_mark_is_ordered_with_barrier_commit(database, commits_first, result):
     accounts = PostgreSQL("accounts", database)
-    coordinator = Coordinator("memory:", cluster="shop", participants=[accounts], settings=QUICK)
+    coordinator = Coordinator(
+        "memory:", cluster="shop", participants=[accounts], settings=FAST_SETTINGS
+    )
     sagas, commits = Sagas(coordinator), []
     hangs, proceed, has_ended = threading.Event(), threading.Event(), threading.Event()
 

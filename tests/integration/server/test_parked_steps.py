@@ -13,7 +13,7 @@ import pytest
 from syncpoint import Coordinator, SagaCompensated, Sagas, TransactionError
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint.postgres import PostgreSQL
-from syncpoint.testing import QUICK
+from syncpoint.testing import FAST_SETTINGS
 from tests.integration.server.pages import start_session
 from tests.support.browser import browser, open_page
 from tests.support.saga.journals import JournalFile
@@ -70,7 +70,7 @@ def run_service(database, tmp_path, verb):
     """Park three orders, yield to the operator, and check their outcomes."""
     log = f"sqlite:///{JournalFile(tmp_path).log}"
     accounts = PostgreSQL("accounts", database)
-    coordinator = Coordinator(log, cluster="shop", participants=[accounts], settings=QUICK)
+    coordinator = Coordinator(log, cluster="shop", participants=[accounts], settings=FAST_SETTINGS)
     released = []
     sagas = Sagas(coordinator)
     order = define_order(sagas, accounts, database, released)

@@ -18,7 +18,7 @@ from syncpoint.coordinator.log.sqlite import writer
 from syncpoint.coordinator.model import ABORT, BranchId
 from syncpoint.coordinator.runtime import scheduling
 from syncpoint.coordinator.stores import base
-from syncpoint.testing import QUICK, Memory
+from syncpoint.testing import FAST_SETTINGS, Memory
 from tests.integration.stores.logs import LOGS, new_log_url
 from tests.support.servers.postgres import new_log
 from tests.support.waiting import PATIENCE, until
@@ -39,7 +39,7 @@ async def test_close_stops_tasks_whose_request_loses_the_cancellation(kind, requ
     monkeypatch.setattr(scheduling, "RECANCEL_SECONDS", 0.05)
     url = "memory:" if kind == "memory" else new_log_url(kind, request)
     sockets, running = open_sockets(), asyncio.all_tasks()
-    coordinator = Coordinator(url, cluster="shop", settings=QUICK)
+    coordinator = Coordinator(url, cluster="shop", settings=FAST_SETTINGS)
     await coordinator.open()
     engine, waiting = coordinator._require_engine(), []
 

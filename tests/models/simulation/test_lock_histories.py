@@ -176,7 +176,7 @@ class Process:
     async def _commit(self, lock: AsyncLock) -> None:
         """Commit to a resource that checks no token, so that only the decision checks it."""
         transaction = acquire.ticket_after(self.generate(), self.world.register.horizon)
-        held = tuple(lock.held)
+        held = tuple(lock._held_locks)
         proposal = Proposal(transaction, Decision(Verdict.COMMIT), locks=held)
         result = await self.log.propose(proposal)
         named = self.world.register.read_key(held[0].claim).attempt

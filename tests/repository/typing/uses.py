@@ -31,11 +31,11 @@ from syncpoint.testing import (
     assert_atomic,
     crash_at,
     deliver,
-    lose_answer,
-    refuse,
+    lose_response,
     rolled_back,
     rolled_back_blocking,
     unreachable,
+    vote_no,
 )
 
 T = TypeVar("T")
@@ -241,7 +241,11 @@ def addresses(url: sqlalchemy.URL, dsn: pydantic.PostgresDsn, secret: pydantic.S
 
 
 async def tests() -> None:
-    with lose_answer(accounts, "commit", times=2) as fault, refuse(stock), unreachable(coordinator):
+    with (
+        lose_response(accounts, "commit", times=2) as fault,
+        vote_no(stock),
+        unreachable(coordinator),
+    ):
         assert_type(fault, Fault)
     async with crash_at(coordinator, "decide:before", occurrence=2) as crash:
         assert_type(crash, Crash)

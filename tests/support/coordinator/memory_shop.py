@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from syncpoint import Settings
-from syncpoint.testing import QUICK, Memory
+from syncpoint.testing import FAST_SETTINGS, Memory
 from syncpoint.testing import coordinator as make_coordinator
 
 
 class Shop:
     """Two stores and a transaction on both, with the async and the sync API."""
 
-    def __init__(self, ledger: Memory | None = None, *, settings: Settings = QUICK) -> None:
+    def __init__(self, ledger: Memory | None = None, *, settings: Settings = FAST_SETTINGS) -> None:
         self.stock, self.ledger = Memory("stock"), ledger or Memory("ledger")
         self.coordinator = make_coordinator(self.stock, self.ledger, settings=settings)
 

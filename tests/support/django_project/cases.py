@@ -484,7 +484,7 @@ class Committing(Common, TransactionTestCase):
         coordinator.blocking.close()
         self.addCleanup(coordinator.blocking.open)
         sagas = Sagas(coordinator, run=False)
-        self.addCleanup(coordinator.companions.remove, sagas)
+        self.addCleanup(coordinator._extensions.remove, sagas)
         self.addCleanup(coordinator.blocking.close)
         coordinator.blocking.open()
 
@@ -503,7 +503,7 @@ class Committing(Common, TransactionTestCase):
         self.addCleanup(coordinator.blocking.open)
         sagas = Sagas(coordinator)
         used = []
-        self.addCleanup(coordinator.companions.remove, sagas)
+        self.addCleanup(coordinator._extensions.remove, sagas)
         self.addCleanup(coordinator.blocking.close)
 
         @sagas.step(transactional=True, pivot=True, errors=(AssertionError,))

@@ -10,7 +10,7 @@ from contextvars import ContextVar
 import msgspec
 
 from syncpoint import Coordinator, Sagas
-from syncpoint.testing import QUICK
+from syncpoint.testing import FAST_SETTINGS
 
 span = ContextVar("span")
 
@@ -19,7 +19,7 @@ class Approvals:
     """Sagas that wait inside a block which resets a variable, as an OpenTelemetry span does."""
 
     def __init__(self):
-        settings = msgspec.structs.replace(QUICK, saga_threads=1)
+        settings = msgspec.structs.replace(FAST_SETTINGS, saga_threads=1)
         self.coordinator = Coordinator("memory:", cluster="shop", settings=settings)
         self.sagas = sagas = Sagas(self.coordinator)
         self.entered, self.reset = [], []

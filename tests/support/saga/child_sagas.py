@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from syncpoint import Coordinator, SagaCompensated, Sagas, Unknown
-from syncpoint.testing import QUICK
+from syncpoint.testing import FAST_SETTINGS
 from tests.support.waiting import until
 
 
@@ -13,7 +13,7 @@ class ParentChildSagas:
     """`calls` lists the steps and compensations that ran. The child waits for the event `go`."""
 
     def __init__(self, log="memory:", *, saga_timeout=None, block_timeout=None, step_timeout=None):
-        self.coordinator = Coordinator(log, cluster="shop", settings=QUICK)
+        self.coordinator = Coordinator(log, cluster="shop", settings=FAST_SETTINGS)
         self.sagas = sagas = Sagas(self.coordinator, service="shop")
         self.calls = []
         self.child_id = ""

@@ -7,7 +7,7 @@ import secrets
 from contextlib import asynccontextmanager
 
 from syncpoint import Coordinator, Sagas
-from syncpoint.coordinator.testing import QUICK
+from syncpoint.coordinator.testing import FAST_SETTINGS
 from syncpoint.saga.core.state import SagaJournalState
 from syncpoint.saga.journal.store import read_entries
 from syncpoint.testing import saga_clock
@@ -20,7 +20,7 @@ class Deploy:
     """One version of a service. Its saga `trial` runs `body(deploy)`."""
 
     def __init__(self, log, calls, body, timeout=None, service="billing", is_sync=False):
-        self.coordinator = Coordinator(log, cluster="shop", settings=QUICK)
+        self.coordinator = Coordinator(log, cluster="shop", settings=FAST_SETTINGS)
         self.sagas = sagas = Sagas(self.coordinator, service=service)
         self.event = sagas.event
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from syncpoint import Coordinator, Sagas, Unknown
-from syncpoint.testing import QUICK, Memory
+from syncpoint.testing import FAST_SETTINGS, Memory
 
 
 class SoldOut(Exception):
@@ -28,7 +28,7 @@ class Shop:
     ) -> None:
         self.stock = Memory("stock")
         self.coordinator = Coordinator(
-            log, cluster="shop", participants=[self.stock], settings=QUICK
+            log, cluster="shop", participants=[self.stock], settings=FAST_SETTINGS
         )
         self.sagas = Sagas(self.coordinator, service=service, formerly=formerly, attempts=1)
         self.did: list[str] = []

@@ -117,7 +117,7 @@ def test_deadline_aborts_blocked_body(shop: Coordinator, stock: Memory) -> None:
     with pytest.raises(TransactionAborted, match=r"deadline of 60 s") as raised, late as running:
         stock.blocking.put("a", 1)
         expire(running)
-        until_blocking(lambda: running.expired)
+        until_blocking(lambda: running.is_expired)
     assert raised.value.retryable
     assert stock.committed == {}
 
@@ -132,7 +132,7 @@ def test_keyboard_interrupt_after_deadline_is_not_retried(
     def hang() -> None:
         runs.append(running := current())
         expire(running)
-        until_blocking(lambda: running.expired)
+        until_blocking(lambda: running.is_expired)
         raise way_out
 
     with pytest.raises(way_out):

@@ -31,7 +31,7 @@ from syncpoint.coordinator.passwords import SecretMasker, mask_passwords, redact
 from syncpoint.coordinator.runtime.log_setup import log_event
 from syncpoint.coordinator.transaction.labels import check_labels
 from syncpoint.saga.replay import runner
-from syncpoint.testing import QUICK, Memory, vote_no
+from syncpoint.testing import FAST_SETTINGS, Memory, vote_no
 from tests.support.operations.server_app import ServerHarness
 
 CANARY = "c4naryc4nary"
@@ -151,7 +151,7 @@ async def test_failure_secrets_are_not_served_logged_or_traced(tmp_path, caplog,
     caplog.set_level(logging.DEBUG, "syncpoint")
     stock = Memory("stock")
     coordinator = Coordinator(
-        f"memory:{uuid4()}", cluster="c", participants=[stock], settings=QUICK
+        f"memory:{uuid4()}", cluster="c", participants=[stock], settings=FAST_SETTINGS
     )
     sagas = Sagas(coordinator, service="shop")
 

@@ -19,7 +19,7 @@ from syncpoint.saga.core import interventions
 from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.journal.store import intervene
 from syncpoint.saga.worker.discovery import takeover_rules
-from syncpoint.testing import QUICK, assert_atomic, crash_at, lose_answer
+from syncpoint.testing import FAST_SETTINGS, assert_atomic, crash_at, lose_response
 from tests.support.saga.ordering import Order, Shop, SoldOut
 from tests.support.uvloop_reruns import on_uvloop
 from tests.support.virtual_time import virtual_clock
@@ -161,7 +161,7 @@ async def test_saga_starts_when_transaction_commits(shop: Shop) -> None:
 
 
 async def test_saga_survives_lost_log_responses(shop: Shop) -> None:
-    lost = [lose_answer(shop.coordinator, method, times=2) for method in ("start_saga", "append")]
+    lost = [lose_response(shop.coordinator, method, times=2) for method in ("start_saga", "append")]
     with lost[0], lost[1]:
         assert await shop.place_order(Order("ada")) == "receipt for 1.5 kg"
     assert shop.did == ["reserve", "charge", "ship"]
@@ -170,7 +170,7 @@ async def test_saga_survives_lost_log_responses(shop: Shop) -> None:
 @pytest.mark.parametrize("times", [20, 1_000_000])
 async def test_unconfirmed_start_is_found_in_log(times: int, shop: Shop) -> None:
     shop.held["charge"] = asyncio.Event()
-    with lose_answer(shop.coordinator, "start_saga", times=times) as lost:
+    with lose_response(shop.coordinator, "start_saga", times=times) as lost:
         order = asyncio.create_task(shop.place_order(Order("ada")))
         await until(lambda: "charge" in shop.did and lost.struck >= min(times, 25))
         shop.held["charge"].set()
@@ -179,7 +179,7 @@ async def test_unconfirmed_start_is_found_in_log(times: int, shop: Shop) -> None
 
 
 async def test_cancelled_start_runs_if_it_was_recorded(shop: Shop) -> None:
-    with lose_answer(shop.coordinator, "start_saga", times=1_000_000) as lost:
+    with lose_response(shop.coordinator, "start_saga", times=1_000_000) as lost:
         order = asyncio.create_task(shop.place_order(Order("ada")))
         await until(lambda: lost.struck)
         order.cancel()
@@ -336,7 +336,7 @@ async def test_result_raises_for_parked_saga(shop: Shop) -> None:
 
 
 def test_sync_saga_functions() -> None:
-    coordinator = Coordinator("memory:", cluster="shop", settings=QUICK)
+    coordinator = Coordinator("memory:", cluster="shop", settings=FAST_SETTINGS)
     sagas = Sagas(coordinator)
 
     @sagas.step(harmless=True)
@@ -363,7 +363,7 @@ async def test_keys_and_barriers_require_a_step(shop: Shop) -> None:
 
 
 async def test_invalid_definition_fails_on_open() -> None:
-    coordinator = Coordinator("memory:", cluster="shop", settings=QUICK)
+    coordinator = Coordinator("memory:", cluster="shop", settings=FAST_SETTINGS)
     sagas = Sagas(coordinator)
 
     @sagas.step

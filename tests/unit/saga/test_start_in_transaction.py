@@ -11,7 +11,7 @@ import pytest
 from syncpoint import Coordinator, TransactionAborted, TransactionError
 from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.model import RunId, SagaStart
-from syncpoint.testing import QUICK, Memory, lose_answer, refuse
+from syncpoint.testing import FAST_SETTINGS, Memory, lose_response, vote_no
 from tests.support.virtual_time import virtual_clock
 
 pytestmark = virtual_clock
@@ -38,7 +38,7 @@ def stock() -> Memory:
 async def shop(stock: Memory) -> AsyncIterator[Coordinator]:
     other = Memory("ledger")
     async with Coordinator(
-        "memory:", cluster="shop", participants=[stock, other], settings=QUICK
+        "memory:", cluster="shop", participants=[stock, other], settings=FAST_SETTINGS
     ) as coordinator:
         yield coordinator
 
@@ -50,7 +50,7 @@ async def test_saga_starts_on_commit(shop: Coordinator, stock: Memory, writes: i
     async with shop.transaction() as transaction:
         for number in range(writes):
             await stock.put("apples", number)
-        assert transaction.start_saga(record) is record
+        assert transaction.contents.start_saga(record) is record
         assert await get_journal(shop).find_saga("order-42") is None
     assert await get_journal(shop).find_saga("order-42") == SagaRun(record)
 
@@ -58,19 +58,19 @@ async def test_saga_starts_on_commit(shop: Coordinator, stock: Memory, writes: i
 async def test_saga_does_not_start_on_abort(shop: Coordinator, stock: Memory) -> None:
     with pytest.raises(LookupError):
         async with shop.transaction() as transaction:
-            transaction.start_saga(make_start())
+            transaction.contents.start_saga(make_start())
             raise LookupError
-    with pytest.raises(TransactionAborted), refuse(stock):
+    with pytest.raises(TransactionAborted), vote_no(stock):
         async with shop.transaction() as transaction:
             await stock.put("apples", 1)
-            transaction.start_saga(make_start())
+            transaction.contents.start_saga(make_start())
     assert await get_journal(shop).find_saga("order-42") is None
 
 
 async def test_first_start_with_an_id_wins(shop: Coordinator) -> None:
     first, second, other = make_start(), make_start(), make_start("order-43")
     async with shop.transaction() as transaction:
-        assert [transaction.start_saga(record) for record in (first, second, other)] == [
+        assert [transaction.contents.start_saga(record) for record in (first, second, other)] == [
             first,
             first,
             other,
@@ -83,7 +83,7 @@ async def test_id_taken_concurrently_aborts_transaction(shop: Coordinator, stock
     with pytest.raises(TransactionAborted, match="saga id 'order-42' is held by") as caught:
         async with shop.transaction() as transaction:
             await stock.put("apples", 1)
-            transaction.start_saga(make_start())
+            transaction.contents.start_saga(make_start())
             await get_journal(shop).start_saga(make_start())
     assert caught.value.retryable, "it will find the saga, and start none"
     assert stock.committed == {}
@@ -91,10 +91,10 @@ async def test_id_taken_concurrently_aborts_transaction(shop: Coordinator, stock
 
 async def test_proposal_is_retried_after_lost_response(shop: Coordinator, stock: Memory) -> None:
     record = make_start()
-    with lose_answer(shop, "propose"):
+    with lose_response(shop, "propose"):
         async with shop.transaction() as transaction:
             await stock.put("apples", 1)
-            transaction.start_saga(record)
+            transaction.contents.start_saga(record)
     assert stock.committed == {"apples": 1}
     assert await get_journal(shop).find_saga("order-42") == SagaRun(record)
 
@@ -103,7 +103,7 @@ async def test_finished_transaction_cannot_start_saga(shop: Coordinator) -> None
     async with shop.transaction() as transaction:
         pass
     with pytest.raises(TransactionError, match="is over: it can start no saga"):
-        transaction.start_saga(make_start())
+        transaction.contents.start_saga(make_start())
 
 
 async def test_sync_transaction_starts_saga(shop: Coordinator) -> None:
@@ -111,7 +111,7 @@ async def test_sync_transaction_starts_saga(shop: Coordinator) -> None:
 
     def work() -> None:
         with shop.blocking.transaction() as transaction:
-            transaction.start_saga(record)
+            transaction.contents.start_saga(record)
 
     await asyncio.to_thread(work)
     assert await get_journal(shop).find_saga("order-42") == SagaRun(record)

@@ -14,7 +14,7 @@ from syncpoint import Coordinator, Sagas, TransactionAborted, Unknown
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.worker.discovery import takeover_rules
-from syncpoint.testing import QUICK, Memory
+from syncpoint.testing import FAST_SETTINGS, Memory
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
 
@@ -62,7 +62,9 @@ class Orders:
 
     def __init__(self, log: str = "memory:") -> None:
         self.stock = Memory("stock")
-        self.coordinator = Coordinator(log, cluster="x", participants=[self.stock], settings=QUICK)
+        self.coordinator = Coordinator(
+            log, cluster="x", participants=[self.stock], settings=FAST_SETTINGS
+        )
         self.sagas = sagas = Sagas(self.coordinator)
         self.did: list[str] = []
         self.held = ""

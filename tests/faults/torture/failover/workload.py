@@ -185,7 +185,7 @@ class Workload:
                 if self.coordinator.is_closed:
                     await self.coordinator.open()
                 for database in self.databases.values():
-                    await database.fences.create()
+                    await database._fences.create()
                 await self.databases["ledger"].barriers.create()
             except (TransactionError, DatabaseUnavailable, psycopg.Error) as error:
                 logging.warning("cannot open yet: %s", error)

@@ -54,7 +54,7 @@ async def test_charts_leave_out_a_consumers_first_offsets_in_kafka(broker, datab
 
 async def test_charts_leave_out_internal_aborts(service):
     with pytest.raises(Exception, match="division by zero"):
-        await ConsumerDatabase(service.coordinator, service.events.outbox).query("SELECT 1 / 0")
+        await ConsumerDatabase(service.coordinator, service.events._outbox).query("SELECT 1 / 0")
     bucket, totals = await chart(service)
     assert (bucket.aborted, bucket.failed, sum(bucket.took)) == (0, 0, 0)
     assert totals["aborted"] == 1

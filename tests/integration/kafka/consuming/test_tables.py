@@ -69,7 +69,7 @@ def test_printed_sql_creates_and_grants_the_tables(app, capsys):
 
 async def test_outbox_create_method_adds_the_tables(app):
     app.configure(log="memory:", ledger=app.admin_url)
-    assert not await Coordinator.from_config(app.config).participant("events").outbox.create()
+    assert not await Coordinator.from_config(app.config).participant("events")._outbox.create()
     assert list_tables(app.admin_url) == ALL_TABLES
 
 

@@ -39,7 +39,7 @@ __all__ = ["bank", "client"]
 
 
 async def test_driver_branch_checks_the_fencing_token(bank, client):
-    await bank.accounts.fences.create()
+    await bank.accounts._fences.create()
     async with bank.coordinator.lock("alice") as lock:
         await client.transfer(bank, TAKE, lock=lock)
     assert bank.balances() == (99, 101)

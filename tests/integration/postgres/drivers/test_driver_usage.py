@@ -97,7 +97,7 @@ async def test_session_runs_gathered_first_statements(bank, client):
 @pytest.mark.parametrize("order", [1, -1])
 async def test_outbox_statement_and_session_statement_wait_for_each_other(bank, client, order):
     async def gather(session):
-        executor = await bank.accounts.drivers.executor()
+        executor = await bank.accounts._outbox_drivers.executor()
         await asyncio.gather(*[session.execute(text(TAKE)), executor.execute(TAKE, ())][::order])
 
     await client.transfer(bank, gather, gather)

@@ -55,7 +55,7 @@ async def test_fence_stores_the_exact_lock_name(url, second_database, kind):
     bank = Bank((url, second_database), (client.target, second_database))
     async with AsyncExitStack() as stack, bank.coordinator:
         stack.push_async_callback(client.close)
-        await bank.accounts.fences.create()
+        await bank.accounts._fences.create()
         async with bank.coordinator.lock(NAME) as lock:
             await client.transfer(bank, TAKE, lock=lock)
     assert query(url, "SELECT convert_to(name, 'UTF8') FROM syncpoint_fence") == [(NAME.encode(),)]

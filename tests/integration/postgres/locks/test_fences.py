@@ -76,8 +76,8 @@ async def open_shop(database: str) -> AsyncIterator[Callable[..., Any]]:
             for coordinator in shop.coordinators:
                 await stack.enter_async_context(coordinator)
             if table:
-                assert await shop.places[0].fences.create()
-                assert not await shop.places[0].fences.create()
+                assert await shop.places[0]._fences.create()
+                assert not await shop.places[0]._fences.create()
             return shop
 
         yield open_one
@@ -396,7 +396,7 @@ async def test_fence_lookup_is_repeated_and_then_aborts(database: str, losses: i
     async with Proxy(urlsplit(database).port or 0) as proxy:
         coordinator, accounts = TwoProcesses(proxy.url(database)).first
         async with coordinator, coordinator.lock("alice") as lock:
-            await accounts.fences.create()
+            await accounts._fences.create()
             for _ in range(losses):
                 proxy.on(fence_table.FIND.encode(), Fault.LOSE_REQUEST)
             if losses == 3:

@@ -63,7 +63,7 @@ async def start(schemas, roles):
             accounts = PostgreSQL("accounts", url)
             coordinator = Coordinator(log, cluster="shop", participants=[accounts])
             await stack.enter_async_context(coordinator)
-            await accounts.fences.create()
+            await accounts._fences.create()
             return coordinator, accounts
 
         yield open_service
@@ -119,7 +119,7 @@ async def test_called_service_votes_no_after_losing_its_own_lock():
         with pytest.raises(LockLost):
             async with coordinator.lock("alice") as lock:
                 call = CalleeTransaction(engine, engine.ids.generate(), 10)
-                call.name_lock(lock)
+                call.contents.depend_on_lock(lock)
                 await free_as_operator(coordinator)
                 votes = await call.vote(None)
     assert "not held any more" in votes.refusal and votes.retryable

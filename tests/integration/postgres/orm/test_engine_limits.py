@@ -34,7 +34,7 @@ from tests.support.participants.postgres.orm import sqlalchemy_url
 def test_pool_size_follows_engine(create, driver, options, explicit, size):
     engine = create(f"postgresql+{driver}://127.0.0.1/shop", **options)
     participant = PostgreSQL("accounts", engine, **explicit)
-    assert participant.pool_size == participant.pool_limits.size == size
+    assert participant._pool_size == participant._pool_limits.size == size
 
 
 @pytest.mark.parametrize("driver", ["asyncpg", "psycopg2"])

@@ -31,7 +31,7 @@ async def test_create_returns_false_after_losing_race(database, kind):
     async with AsyncExitStack() as stack:
         stack.callback(query, database, drop)
         if kind == "outbox":
-            create = shop.events.outbox.create
+            create = shop.events._outbox.create
         else:
             await shop.ledger.open(binding())
             stack.push_async_callback(shop.ledger.close)

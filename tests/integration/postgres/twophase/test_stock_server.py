@@ -176,7 +176,7 @@ async def test_lock_is_compared_by_the_commit_that_records_the_decision(
     bank: DurableBank, schema: str
 ) -> None:
     async with bank.coordinator as coordinator:
-        await bank.ledger.fences.create()
+        await bank.ledger._fences.create()
         async with coordinator.lock("a") as lock, coordinator.transaction(key="first"):
             await bank.ledger.connection(lock=lock)
             await bank.give(30)
@@ -359,7 +359,7 @@ async def test_fenced_write_with_log_elsewhere_must_be_alone(
 ) -> None:
     bank = bank_with_file_log
     async with bank.coordinator as coordinator, coordinator.lock("a") as lock:
-        await bank.ledger.fences.create()
+        await bank.ledger._fences.create()
         async with coordinator.transaction():
             await bank.ledger.connection(lock=lock)
             await bank.give(30)

@@ -208,7 +208,7 @@ async def test_barrier_works_in_after_callback(service, database):
 
 async def test_barrier_compensates_and_never_repeats_work_of_0_2_0(service, database):
     action = await service.begin()
-    await service.daemon.join(action, service.stock.links.header)
+    await service.daemon.join(action, service.stock._links.header)
     query(database, f"INSERT INTO syncpoint_lra VALUES ('stock', '{action}', 'open')")
     query(database, TAKE)
     response = await service.post("/take", action)

@@ -174,7 +174,7 @@ async def test_token_goes_only_to_configured_coordinators(service):
     }.items():
         assert (await service.post("/work", header)).status_code == status, header
         callback = {"Long-Running-Action": header}
-        response = await service.http.put(service.stock.links.compensate, headers=callback)
+        response = await service.http.put(service.stock._links.compensate, headers=callback)
         assert response.status_code == status, header
     assert service.calls == []
     decoys = {f"Long-Running-Action-{name}": f"{other}/a/b" for name in ("Parent", "Recovery")}
@@ -242,7 +242,7 @@ async def test_callback_gets_the_action_as_its_coordinator_issued_it(service):
     base, _, uid = parent.rpartition("/")
     for id in (f"{parent}?page=1", f"{base}/{uid.upper()}", nested.partition("?")[0]):
         headers = {"Long-Running-Action": id, "Long-Running-Action-Parent": f"{base}/other"}
-        assert (await service.http.put(service.stock.links.compensate, headers=headers)).is_success
+        assert (await service.http.put(service.stock._links.compensate, headers=headers)).is_success
     assert received == [lra.Action(parent), lra.Action(parent), lra.Action(nested, parent)]
 
 
@@ -282,7 +282,7 @@ async def test_retried_callback_of_narayana_runs_if_the_action_ends_that_way(
         transport = httpx.ASGITransport(lra.LRAMiddleware(FastAPI(), participants=[stock]))
         header = "Long-Running-Action-Ended" if task == "after" else "Long-Running-Action"
         async with httpx.AsyncClient(transport=transport) as http:
-            link, headers = getattr(stock.links, task), {header: f"{url}/0_ffff_1"}
+            link, headers = getattr(stock._links, task), {header: f"{url}/0_ffff_1"}
             response = await http.put(link, headers=headers, content=body)
     assert (response.status_code, calls) == (200 if expected else 412, expected)
 

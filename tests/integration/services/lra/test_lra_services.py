@@ -120,7 +120,7 @@ async def shop(coordinator: LRATestClient, database: str) -> AsyncIterator[Order
 
 
 async def post_order(shop: OrderAndStockServices, **query: object) -> httpx.Response:
-    url = shop.orders.links.complete.partition("/.lra")[0]
+    url = shop.orders._links.complete.partition("/.lra")[0]
     async with httpx.AsyncClient(timeout=60) as client:
         return await client.post(f"{url}/orders", params={key: str(v) for key, v in query.items()})
 
@@ -148,10 +148,10 @@ async def test_compensation_runs_once_and_rejects_later_work(shop: OrderAndStock
             assert taken.text == "taken"
         assert shop.remaining == 6
         assert await shop.orders.cancel(started.id) == "Cancelling"
-        undone = [client.put(shop.stock.links.compensate) for _ in range(3)]
+        undone = [client.put(shop.stock._links.compensate) for _ in range(3)]
         statuses = {item.status_code for item in await asyncio.gather(*undone)}
         assert statuses <= {200, 202} and shop.remaining == 10
-        assert (await client.put(shop.stock.links.compensate)).text == "Compensated"
+        assert (await client.put(shop.stock._links.compensate)).text == "Compensated"
     async with shop.stock.within(started):  # work that joined in time, and was then delayed
         with (
             pytest.raises(lra.ActionRefused, match="was compensated before") as late,
@@ -165,7 +165,7 @@ async def test_compensation_runs_once_and_rejects_later_work(shop: OrderAndStock
 async def test_mandatory_endpoint_rejects_missing_or_ended_action(
     shop: OrderAndStockServices,
 ) -> None:
-    url = shop.orders.links.complete.partition("/.lra")[0]
+    url = shop.orders._links.complete.partition("/.lra")[0]
     started = await shop.orders.begin()
     assert await shop.orders.close(started.id) == await shop.orders.close(started.id) == "Closed"
     async with httpx.AsyncClient(timeout=60) as client:

@@ -120,11 +120,11 @@ async def test_limiter_timeout_is_logged(records: CapturedRecords) -> None:
         async def hold() -> None:
             async with bench.scope() as transaction:
                 await transaction.admit()
-                assert transaction.token is not None
-                transaction.token.busy()  # an idle holder's slot would be lent
+                assert transaction.admission.slot is not None
+                transaction.admission.slot.busy()  # an idle holder's slot would be lent
                 inside.set()
                 await over.wait()
-                transaction.token.idle()
+                transaction.admission.slot.idle()
 
         async def wait() -> None:
             await inside.wait()

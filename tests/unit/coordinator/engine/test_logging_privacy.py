@@ -11,7 +11,7 @@ import pytest
 from syncpoint import Outcome, TransactionAborted
 from syncpoint.coordinator.engine.transaction_logging import TransactionLogger
 from syncpoint.coordinator.model import Vote, Xid
-from syncpoint.testing import refuse
+from syncpoint.testing import vote_no
 from tests.support.coordinator.log_records import CapturedRecords
 from tests.support.coordinator.recording_shop import RecordingShop
 from tests.support.virtual_time import virtual_clock
@@ -48,7 +48,7 @@ async def test_user_data_is_never_logged(shop: RecordingShop, records: CapturedR
                     raise ValueError(canary)
 
     async def voting() -> None:
-        with refuse(shop.ledger, canary):
+        with vote_no(shop.ledger, canary):
             await shop.sell()
 
     async def silent() -> None:

@@ -13,7 +13,7 @@ import pytest
 
 from syncpoint import HeuristicOutcome, OutcomeUnknown, Status, TransactionAborted
 from syncpoint.coordinator.model import Branch, BranchOutcome, BranchOutcomeKind
-from syncpoint.testing import assert_atomic, crash_at, lose_answer, unreachable
+from syncpoint.testing import assert_atomic, crash_at, lose_response, unreachable
 from tests.support.coordinator.log_records import CapturedRecords
 from tests.support.coordinator.recording_shop import RecordingShop
 from tests.support.deadlines import expire
@@ -140,7 +140,7 @@ async def test_sync_deadline_is_logged(shop: RecordingShop, records: CapturedRec
         with shop.coordinator.blocking.transaction() as transaction:
             shop.id = transaction.id
             expire(transaction)
-            until_blocking(lambda: transaction.expired)
+            until_blocking(lambda: transaction.is_expired)
 
     async with shop.coordinator:
         with pytest.raises(TransactionAborted, match="deadline"):
@@ -164,7 +164,7 @@ async def test_retry_after_lost_log_response_is_logged(
     shop: RecordingShop, records: CapturedRecords
 ) -> None:
     async with shop.coordinator:
-        with lose_answer(shop.coordinator, "propose"):
+        with lose_response(shop.coordinator, "propose"):
             await shop.sell()
     heard = ("committed", None)
     assert records.summarize(shop.id) == shop.truth(
@@ -179,7 +179,7 @@ async def test_branch_retries_warn_only_occasionally(
     shop: RecordingShop, records: CapturedRecords
 ) -> None:
     async with shop.coordinator:
-        with lose_answer(shop.ledger, "commit", times=11):
+        with lose_response(shop.ledger, "commit", times=11):
             await shop.sell()
     retries = [record for record in records.of(shop.id) if record.what == "retry"]
     above_debug = [record.attempt for record in retries if record.levelno == logging.WARNING]
@@ -190,7 +190,7 @@ async def test_branch_retries_warn_only_occasionally(
 
 async def test_prepare_timeout_is_logged(shop: RecordingShop, records: CapturedRecords) -> None:
     async with shop.coordinator:
-        with lose_answer(shop.ledger, "prepare"), pytest.raises(TransactionAborted):
+        with lose_response(shop.ledger, "prepare"), pytest.raises(TransactionAborted):
             await shop.sell()
     timeline = records.summarize(shop.id)
     assert timeline.votes["ledger"] == "aborted" and timeline.heard == (

@@ -151,8 +151,8 @@ async def test_saga_does_not_reuse_a_lock_that_it_is_releasing(pair):
             await until(lambda: len(attempts) >= 2)
     lock = await saga_locks.acquire_locks(engine, run, ["a"], 0)
     await until(lambda: not engine.releasing)
-    stored = (await engine.log.read_key(lock.held[0].claim)).attempt
-    assert stored.transaction == lock.held[0].ticket and stored.timeout_ms
+    stored = (await engine.log.read_key(lock._held_locks[0].claim)).attempt
+    assert stored.transaction == lock._held_locks[0].ticket and stored.timeout_ms
 
 
 async def test_operator_is_told_when_freeing_fails(pair):

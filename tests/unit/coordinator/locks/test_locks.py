@@ -24,7 +24,7 @@ from syncpoint.coordinator.engine import ids
 from syncpoint.coordinator.locks import acquire
 from syncpoint.coordinator.log.base import KeyAttempt
 from syncpoint.coordinator.model import MemberId, TransactionId, id_floor, id_time_ms
-from syncpoint.testing import Memory, lose_answer
+from syncpoint.testing import Memory, lose_response
 from tests.support.system_clock import follow_patched_time
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
@@ -200,9 +200,9 @@ async def test_lost_log_response_changes_nothing(
     if when == "release":
         with ExitStack() as faults:
             async with other.lock("a"):
-                faults.enter_context(lose_answer(other, "name_attempt"))
+                faults.enter_context(lose_response(other, "name_attempt"))
     else:
-        with lose_answer(other, "name_attempt"), pytest.raises(TransactionError):
+        with lose_response(other, "name_attempt"), pytest.raises(TransactionError):
             await _token(other, "a")
     assert await _token(other, "a", wait=1), "nobody holds it"
 

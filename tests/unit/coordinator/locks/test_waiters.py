@@ -11,7 +11,7 @@ import pytest
 from syncpoint import Coordinator, LockTimeout, LogUnavailable
 from syncpoint.coordinator.locks.waiters import PAUSE_SECONDS, TURN_SECONDS
 from syncpoint.coordinator.runtime.scheduling import stop_tasks
-from syncpoint.testing import lose_answer
+from syncpoint.testing import lose_response
 from tests.support.round_trips import count_calls
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
@@ -125,7 +125,7 @@ async def test_failed_first_waiter_does_not_stall_the_queue(pair):
     async with other.lock("a"):
         first, second = (asyncio.create_task(hold(one, "a")) for _ in range(2))
         await asyncio.sleep(1)
-        with lose_answer(one, "read_key"), pytest.raises(LogUnavailable):
+        with lose_response(one, "read_key"), pytest.raises(LogUnavailable):
             await first
     async with asyncio.timeout(1):
         assert await second

@@ -99,7 +99,7 @@ async def test_record_is_kept_for_its_writers_retention(cluster):
 async def test_lock_is_kept_for_its_holders_retention(cluster):
     async with cluster.process(key_retention=DAY) as holder, holder.lock("job", ttl=600) as lock:
         state = await cluster.purge_after(30)
-        assert state.read_key(lock.held[0].claim).attempt is not None
+        assert state.read_key(lock._held_locks[0].claim).attempt is not None
 
 
 async def test_lowered_retention_applies_to_new_data_only(cluster):

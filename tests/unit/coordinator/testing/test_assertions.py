@@ -16,7 +16,7 @@ from syncpoint import (
     TransactionError,
 )
 from syncpoint.coordinator.model import FINISHED, Branch, BranchOutcome, Vote, Xid
-from syncpoint.testing import QUICK, Memory, assert_atomic, refuse, unreachable
+from syncpoint.testing import FAST_SETTINGS, Memory, assert_atomic, unreachable, vote_no
 from tests.support.coordinator.memory_shop import Shop
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
@@ -70,7 +70,7 @@ async def assert_violation_reported(broken: Memory, message: str, *, refused: bo
     async with shop.coordinator as coordinator:
         with suppress(TransactionAborted, HeuristicOutcome), ExitStack() as faults:
             if refused:
-                faults.enter_context(refuse(shop.stock))
+                faults.enter_context(vote_no(shop.stock))
             await shop.sell()
         with pytest.raises(AssertionError) as raised:
             await assert_atomic(coordinator, within=0.2)
@@ -129,7 +129,10 @@ async def test_assert_atomic_reports_missing_participant(shop: Shop) -> None:
     async with shop.coordinator:
         await shop.sell()
     half = Coordinator(
-        shop.coordinator.log_url, cluster="testing", participants=[shop.stock], settings=QUICK
+        shop.coordinator.log_url,
+        cluster="testing",
+        participants=[shop.stock],
+        settings=FAST_SETTINGS,
     )
     with pytest.raises(AssertionError, match="ledger: there is no such participant"):
         await assert_atomic(half)

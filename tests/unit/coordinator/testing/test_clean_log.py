@@ -30,7 +30,7 @@ async def test_clean_log_leaves_configured_log_unchanged(log: str, tmp_path: Pat
         await use_key(coordinator, "test")
         with pytest.raises(AlreadyDecided):
             await use_key(coordinator, "real")
-    assert coordinator.companions == []
+    assert coordinator._extensions == []
 
 
 async def test_clean_log_is_shared_by_coordinators_of_one_log() -> None:

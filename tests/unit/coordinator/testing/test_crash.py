@@ -11,8 +11,8 @@ import pytest
 
 from syncpoint import ConfigurationError, Coordinator, Settings
 from syncpoint.testing import (
+    FAST_SETTINGS,
     POINTS,
-    QUICK,
     Crashed,
     Memory,
     assert_atomic,
@@ -75,7 +75,10 @@ async def test_crash_at_second_occurrence(shop: Shop) -> None:
 async def test_crash_is_recovered_by_another_process(shop: Shop) -> None:
     stock, ledger = Memory("stock", shop.stock.store), Memory("ledger", shop.ledger.store)
     other = Coordinator(
-        shop.coordinator.log_url, cluster="testing", participants=[stock, ledger], settings=QUICK
+        shop.coordinator.log_url,
+        cluster="testing",
+        participants=[stock, ledger],
+        settings=FAST_SETTINGS,
     )
     async with other, shop.coordinator:
         async with crash_at(shop.coordinator, "decide:after"):

@@ -19,11 +19,11 @@ from syncpoint.testing import (
     MemoryStore,
     assert_atomic,
     assert_atomic_blocking,
-    lose_answer,
-    refuse,
+    lose_response,
     rolled_back,
     rolled_back_blocking,
     unreachable,
+    vote_no,
 )
 from syncpoint.testing import coordinator as make_coordinator
 from tests.support.coordinator.memory_shop import Shop
@@ -45,10 +45,10 @@ def shop() -> Iterator[Shop]:
 @pytest.mark.parametrize(
     ("verb", "sold"), [("prepare", False), ("commit", True), ("propose", True), ("finish", True)]
 )
-async def test_lose_answer_preserves_atomicity(shop: Shop, verb: str, sold: bool) -> None:
+async def test_lose_response_preserves_atomicity(shop: Shop, verb: str, sold: bool) -> None:
     async with shop.coordinator:
         target = shop.coordinator if verb in ("propose", "finish") else shop.ledger
-        with lose_answer(target, verb) as fault:
+        with lose_response(target, verb) as fault:
             with suppress(TransactionAborted):
                 await shop.sell()
             await assert_atomic(shop.coordinator)
@@ -57,11 +57,11 @@ async def test_lose_answer_preserves_atomicity(shop: Shop, verb: str, sold: bool
     assert shop.sold
 
 
-async def test_lose_answer_on_rollback_is_retried(shop: Shop) -> None:
+async def test_lose_response_on_rollback_is_retried(shop: Shop) -> None:
     async with shop.coordinator:
         with (
-            refuse(shop.stock),
-            lose_answer(shop.ledger, "rollback", times=3) as fault,
+            vote_no(shop.stock),
+            lose_response(shop.ledger, "rollback", times=3) as fault,
             pytest.raises(TransactionAborted, match="refused by the test"),
         ):
             await shop.sell()
@@ -70,22 +70,22 @@ async def test_lose_answer_on_rollback_is_retried(shop: Shop) -> None:
     assert not shop.sold
 
 
-async def test_lose_answer_on_one_phase_commit_gives_unknown_outcome(shop: Shop) -> None:
+async def test_lose_response_on_one_phase_commit_gives_unknown_outcome(shop: Shop) -> None:
     async with shop.coordinator:
-        with lose_answer(shop.stock, "commit_one_phase"), pytest.raises(OutcomeUnknown):
+        with lose_response(shop.stock, "commit_one_phase"), pytest.raises(OutcomeUnknown):
             async with shop.coordinator.transaction():
                 await shop.stock.put("sold", 1)
     assert shop.stock.committed == {"sold": 1}
 
 
-async def test_refuse_aborts_transaction_with_reason(shop: Shop) -> None:
+async def test_vote_no_aborts_transaction_with_reason(shop: Shop) -> None:
     async with shop.coordinator:
-        with refuse(shop.ledger, "the disk is full", retryable=True):
+        with vote_no(shop.ledger, "the disk is full", retryable=True):
             with pytest.raises(TransactionAborted, match="the disk is full") as raised:
                 await shop.sell()
             await shop.sell()  # only the first time
         assert raised.value.retryable
-        with refuse(shop.stock, "no more"), pytest.raises(TransactionAborted, match="no more"):
+        with vote_no(shop.stock, "no more"), pytest.raises(TransactionAborted, match="no more"):
             async with shop.coordinator.transaction():
                 await shop.stock.put("one phase", 1)
         await assert_atomic(shop.coordinator)
@@ -113,10 +113,10 @@ async def test_unreachable_log_gives_unknown_outcome_until_recovery(
 
 
 def test_faults_work_with_sync_api(shop: Shop) -> None:
-    with lose_answer(shop.ledger, "commit") as fault:
+    with lose_response(shop.ledger, "commit") as fault:
         shop.sell_blocking()
     assert (fault.struck, shop.sold) == (1, True)
-    with lose_answer(shop.coordinator, "propose") as fault:
+    with lose_response(shop.coordinator, "propose") as fault:
         shop.sell_blocking()
     assert fault.struck == 1
     assert_atomic_blocking(shop.coordinator)
@@ -125,7 +125,10 @@ def test_faults_work_with_sync_api(shop: Shop) -> None:
 async def test_fault_restores_participant(shop: Shop) -> None:
     before = dict(vars(shop.ledger))
     async with shop.coordinator:
-        with lose_answer(shop.ledger, "commit"), lose_answer(shop.ledger, "commit", times=2) as two:
+        with (
+            lose_response(shop.ledger, "commit"),
+            lose_response(shop.ledger, "commit", times=2) as two,
+        ):
             await shop.sell()
         assert two.struck == 2
     assert vars(shop.ledger).keys() == before.keys()
@@ -133,7 +136,7 @@ async def test_fault_restores_participant(shop: Shop) -> None:
 
 @pytest.mark.parametrize(
     "switch",
-    [lambda shop: lose_answer(shop.ledger, "commit"), lambda shop: refuse(shop.ledger)],
+    [lambda shop: lose_response(shop.ledger, "commit"), lambda shop: vote_no(shop.ledger)],
 )
 async def test_fault_that_never_triggers_fails_test(
     shop: Shop, switch: Callable[[Shop], AbstractContextManager[Fault]]
@@ -147,16 +150,16 @@ async def test_fault_that_never_triggers_fails_test(
 
 async def test_fault_on_unknown_method_is_rejected(shop: Shop) -> None:
     for method in ("ask", "put", "comit"):
-        with pytest.raises(ConfigurationError, match=method), lose_answer(shop.ledger, method):
+        with pytest.raises(ConfigurationError, match=method), lose_response(shop.ledger, method):
             pass
     async with shop.coordinator as coordinator:
         with (
             pytest.raises(ConfigurationError, match="name_attempt"),
-            lose_answer(coordinator, "prepare"),
+            lose_response(coordinator, "prepare"),
         ):
             pass
         with pytest.raises(ConfigurationError, match="takes a participant"):
-            refuse(coordinator).__enter__()  # type: ignore[arg-type]
+            vote_no(coordinator).__enter__()  # type: ignore[arg-type]
 
 
 class Slotted:
@@ -171,7 +174,7 @@ class Slotted:
 
 def test_fault_on_slotted_participant_is_rejected() -> None:
     slotted = cast(Participant, Slotted())
-    with pytest.raises(ConfigurationError, match="__slots__"), lose_answer(slotted, "commit"):
+    with pytest.raises(ConfigurationError, match="__slots__"), lose_response(slotted, "commit"):
         pass
 
 

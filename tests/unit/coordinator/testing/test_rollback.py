@@ -56,7 +56,7 @@ def test_rolled_back_blocking_remembers_keys_until_end_of_block():
                 with pytest.raises(AlreadyDecided):
                     sell("a")
                 with blocking.transaction(key="b") as transaction:
-                    transaction.attach(b"receipt")
+                    transaction.contents.attach(b"receipt")
                 with pytest.raises(AlreadyDecided) as raised, blocking.transaction(key="b"):
                     pass
                 assert raised.value.attachment == b"receipt"

@@ -31,7 +31,7 @@ from syncpoint.coordinator.log import retention
 from syncpoint.coordinator.log.base import Incident
 from syncpoint.coordinator.model import Status
 from syncpoint.coordinator.transaction.labels import check_labels
-from syncpoint.testing import QUICK, Memory, crash_at, vote_no
+from syncpoint.testing import FAST_SETTINGS, Memory, crash_at, vote_no
 from tests.support.coordinator.encryption import OLD_KEY, aes_codec
 from tests.support.operations.server_app import ServerHarness
 from tests.support.virtual_time import virtual_clock
@@ -48,10 +48,15 @@ class DescribedService:
         self.stock, self.ledger = Memory("stock"), Memory("ledger")
         participants = [self.stock, self.ledger]
         self.coordinator = Coordinator(
-            log, cluster="c", participants=participants, settings=QUICK, service="shop", **options
+            log,
+            cluster="c",
+            participants=participants,
+            settings=FAST_SETTINGS,
+            service="shop",
+            **options,
         )
         copies = [Memory(item.name, item.store) for item in participants]
-        self.operator = Coordinator(log, cluster="c", participants=copies, settings=QUICK)
+        self.operator = Coordinator(log, cluster="c", participants=copies, settings=FAST_SETTINGS)
 
         @self.coordinator.transactional(
             idempotency_key=lambda order: f"sell:{order}", labels=lambda order: {"order": order}
@@ -72,7 +77,7 @@ class DescribedService:
         if is_closed:
             await viewer.open(sweep=False)
         snapshot, log = await take_snapshot(viewer), viewer._require_engine().log
-        views = iter_all_views(log, snapshot, backwards=False, payloads=viewer.payloads)
+        views = iter_all_views(log, snapshot, backwards=False, payloads=viewer._payloads)
         descriptions = [view.description async for view in views]
         if is_closed:
             await viewer.close()

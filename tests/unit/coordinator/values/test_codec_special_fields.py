@@ -25,7 +25,7 @@ from syncpoint.saga.serialization.values import (
     RecordedByNewerCode,
     RecordedValueCodec,
 )
-from syncpoint.testing import QUICK
+from syncpoint.testing import FAST_SETTINGS
 from tests.support.virtual_time import virtual_clock
 
 pytestmark = virtual_clock
@@ -40,7 +40,7 @@ REPEATS = [([Patch()], [Patch(name=None)]), ([Patch(name=None)], [Patch()])]
 
 @pytest.mark.parametrize(("first", "other"), REPEATS)
 async def test_saga_id_with_other_fields_set_is_rejected(first, other):
-    coordinator = Coordinator(f"memory:{uuid4().hex}", cluster="shop", settings=QUICK)
+    coordinator = Coordinator(f"memory:{uuid4().hex}", cluster="shop", settings=FAST_SETTINGS)
 
     @Sagas(coordinator).saga
     async def update(patches: list[Patch]) -> None:
@@ -55,7 +55,7 @@ async def test_saga_id_with_other_fields_set_is_rejected(first, other):
 
 @pytest.mark.parametrize(("first", "other"), REPEATS)
 async def test_idempotency_key_with_other_fields_set_is_rejected(first, other):
-    coordinator = Coordinator(f"memory:{uuid4().hex}", cluster="shop", settings=QUICK)
+    coordinator = Coordinator(f"memory:{uuid4().hex}", cluster="shop", settings=FAST_SETTINGS)
 
     @coordinator.transactional(idempotency_key=lambda patches: "k", record_result=True)
     async def update(patches: list[Patch]) -> str:

@@ -32,7 +32,7 @@ from syncpoint.coordinator.runtime import failpoint
 from syncpoint.saga.core.model import SagaFinished
 from syncpoint.saga.journal import codec
 from syncpoint.saga.worker.discovery import takeover_rules
-from syncpoint.testing import QUICK
+from syncpoint.testing import FAST_SETTINGS
 from tests.models.saga_simulation.faults import Options
 from tests.models.saga_simulation.world import World
 from tests.support.virtual_time import virtual_clock
@@ -62,7 +62,7 @@ class StuckOrderService:
 
     def __init__(self, *failing, log=None, transactional=False):
         self.log = log or f"memory:{uuid4()}"
-        self.coordinator = Coordinator(self.log, cluster="shop", settings=QUICK)
+        self.coordinator = Coordinator(self.log, cluster="shop", settings=FAST_SETTINGS)
         self.sagas = sagas = Sagas(self.coordinator, service="shop", backoff=30)
         self.failing, self.hanging, self.calls = set(failing), set(), []
 
@@ -330,7 +330,7 @@ async def test_terminate_releases_locks_without_a_worker():
     shop = StuckOrderService("charge")
     async with shop.coordinator:
         await shop.start()
-    operator = Coordinator(shop.log, cluster="shop", settings=QUICK)
+    operator = Coordinator(shop.log, cluster="shop", settings=FAST_SETTINGS)
     sagas = Sagas(operator)
     async with operator:
         journal, request = (
@@ -382,7 +382,7 @@ class Reversed:
 
 async def test_terminate_works_without_the_payload_codec():
     log = f"memory:{uuid4()}"
-    service = Coordinator(log, cluster="shop", settings=QUICK, payload_codec=Reversed())
+    service = Coordinator(log, cluster="shop", settings=FAST_SETTINGS, payload_codec=Reversed())
     sagas, operator = Sagas(service), StuckOrderService(log=log)
 
     @sagas.saga

@@ -118,7 +118,7 @@ def test_secret_list_is_read_from_configuration(
         secret = ["${NEW_SECRET}", "file:old"]
     """)
     coordinator = Coordinator.from_config(tmp_path / "syncpoint.toml")
-    signer = coordinator.participant("services", Services).seal
+    signer = coordinator.participant("services", Services)._signer
     votes = VotesMessage("c")
     assert signer.sign(votes) == MessageSigner(NEW).sign(votes)
     assert signer.verify(MessageSigner(OLD).sign(votes), VotesMessage) == votes

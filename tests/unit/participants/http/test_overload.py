@@ -68,7 +68,7 @@ class Deployment:
         async with self.callee.transaction() as transaction:
             if self.uses_slot:
                 await transaction.admit()
-                transaction.token.busy()
+                transaction.admission.slot.busy()
             await self.resume.wait()
             await asyncio.sleep(self.seconds)
         await send({"type": "http.response.start", "status": 200})

@@ -113,9 +113,9 @@ def test_batch_accepts_records_that_fit_and_is_sent_once() -> None:
     assert batch.record_count() == 1 and batch.size() > 900
     with pytest.raises(TransactionError, match="value must be bytes, a str or None, not a dict"):
         Batch(OPTIONS).append(value={})  # type: ignore[arg-type]
-    batch.give_away()
+    batch._hand_over()
     with pytest.raises(TransactionError, match="was sent before"):
-        batch.give_away()
+        batch._hand_over()
 
 
 def test_closed_batch_accepts_no_records() -> None:

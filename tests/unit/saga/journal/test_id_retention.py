@@ -13,7 +13,7 @@ from syncpoint import Coordinator, SagaPurged, Sagas, SagaState
 from syncpoint.coordinator.errors import SagaCompensated, TransactionError
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.saga.journal.retention import build_tombstone, purge_sagas
-from syncpoint.testing import QUICK
+from syncpoint.testing import FAST_SETTINGS
 from tests.support.virtual_time import virtual_clock
 
 pytestmark = virtual_clock
@@ -23,7 +23,7 @@ class Payments:
     """Sagas that complete with or without a result, or are compensated."""
 
     def __init__(self, log: str, service: str | None = None) -> None:
-        settings = msgspec.structs.replace(QUICK, saga_retention=0.001)
+        settings = msgspec.structs.replace(FAST_SETTINGS, saga_retention=0.001)
         self.coordinator = Coordinator(log, cluster="shop", settings=settings)
         self.sagas = sagas = Sagas(self.coordinator, service=service)
         self.charged: list[str] = []

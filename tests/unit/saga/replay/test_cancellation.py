@@ -9,7 +9,7 @@ from contextlib import suppress
 import pytest
 
 from syncpoint import CompensationFailed, Coordinator, Sagas
-from syncpoint.testing import QUICK, assert_replays
+from syncpoint.testing import FAST_SETTINGS, assert_replays
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
 
@@ -25,7 +25,7 @@ class SagaBodyRunner:
 
     def __init__(self, body):
         log = f"memory:{secrets.token_hex(8)}"
-        self.coordinator = Coordinator(log, cluster="shop", settings=QUICK)
+        self.coordinator = Coordinator(log, cluster="shop", settings=FAST_SETTINGS)
         self.sagas = sagas = Sagas(self.coordinator)
         self.calls = []
 

@@ -22,7 +22,7 @@ from syncpoint.saga.core.model import StepPolicy, StepStarted
 from syncpoint.saga.journal.retention import build_tombstone
 from syncpoint.saga.journal.store import find_run
 from syncpoint.saga.replay.context_variables import ContextVariables, SagaContext
-from syncpoint.testing import QUICK, Memory, check_replay
+from syncpoint.testing import FAST_SETTINGS, Memory, check_replay
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
 
@@ -36,7 +36,7 @@ class Billing:
 
     def __init__(self, log="memory:", *, declare=True, compare=True, block_refund=False):
         self.coordinator = Coordinator(
-            log, cluster="shop", participants=[Memory("stock")], settings=QUICK
+            log, cluster="shop", participants=[Memory("stock")], settings=FAST_SETTINGS
         )
         self.sagas = sagas = Sagas(self.coordinator, attempts=1)
         self.seen = seen = []

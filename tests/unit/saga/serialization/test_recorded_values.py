@@ -16,7 +16,7 @@ from pydantic import BaseModel, Field, SecretStr
 
 from syncpoint import Coordinator, IdempotencyKeyConflict, Sagas, SagaState, TransactionError
 from syncpoint.saga.serialization import event_values, values
-from syncpoint.testing import QUICK
+from syncpoint.testing import FAST_SETTINGS
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
 
@@ -46,7 +46,7 @@ class Rejection(BaseModel):
 
 class Worker:
     def __init__(self, log, event_type):
-        self.coordinator = Coordinator(log, cluster="shop", settings=QUICK)
+        self.coordinator = Coordinator(log, cluster="shop", settings=FAST_SETTINGS)
         self.sagas = sagas = Sagas(self.coordinator, service="shop")
         self.seen = []
 
@@ -159,7 +159,7 @@ class Release:
         else:
             cls = dataclasses.make_dataclass("Order", [(k, int, v) for k, v in fields.items()])
         self.order = cls(voucher=2000) if is_new else cls()
-        self.coordinator = Coordinator(log, cluster="shop", settings=QUICK)
+        self.coordinator = Coordinator(log, cluster="shop", settings=FAST_SETTINGS)
         self.sagas = sagas = Sagas(self.coordinator, service="shop")
         self.charged = []
 

@@ -28,7 +28,7 @@ from syncpoint.saga.core import interventions
 from syncpoint.saga.journal import codec
 from syncpoint.saga.journal.store import intervene
 from syncpoint.saga.serialization.exceptions import ERROR_KINDS, ErrorKind, classify_error
-from syncpoint.testing import QUICK, RetryLimitExceeded, retry_limit
+from syncpoint.testing import FAST_SETTINGS, RetryLimitExceeded, retry_limit
 from tests.support.saga.ordering import Order, Shop
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
@@ -152,7 +152,7 @@ class Release:
     """One release of a service whose parent and child sagas belong to two `Sagas` objects."""
 
     def __init__(self, log: str, *, is_broken: bool = False, parcel: object = Parcel("box")):
-        self.coordinator = Coordinator(log, cluster="shop", settings=QUICK)
+        self.coordinator = Coordinator(log, cluster="shop", settings=FAST_SETTINGS)
         self.shipments = shipments = Sagas(self.coordinator, service="shop")
         self.orders = orders = Sagas(self.coordinator, service="shop")
         self.calls: list[str] = []
@@ -277,7 +277,7 @@ async def test_configuration_error_in_function_parks_until_fixed_deploy() -> Non
 @pytest.mark.parametrize("is_child", [False, True])
 @pytest.mark.parametrize("place", ["step", "function"])
 async def test_configuration_error_fails_test_under_retry_limit(place, is_child) -> None:
-    coordinator = Coordinator("memory:", cluster="shop", settings=QUICK)
+    coordinator = Coordinator("memory:", cluster="shop", settings=FAST_SETTINGS)
     sagas, error = Sagas(coordinator), ConfigurationError("no such queue")
 
     @sagas.step(harmless=True, attempts=2)
@@ -311,7 +311,7 @@ class Declined(Exception):
 
 def deploy_trial(log: str, action: Callable[[Sagas], Awaitable[object]], error=None):
     """Return a saga that runs `action` in a step, raises `error` if given, and then sleeps."""
-    coordinator = Coordinator(log, cluster="shop", settings=QUICK)
+    coordinator = Coordinator(log, cluster="shop", settings=FAST_SETTINGS)
     sagas = Sagas(coordinator, service="shop")
 
     @sagas.step(harmless=True, attempts=1)
@@ -340,7 +340,7 @@ async def test_failure_during_a_shutdown_uses_no_attempt() -> None:
 
     async def lose_client(sagas: Sagas) -> None:
         started.set()
-        await asyncio.sleep(QUICK.drain_timeout / 2)
+        await asyncio.sleep(FAST_SETTINGS.drain_timeout / 2)
         raise RuntimeError("the client has been closed")
 
     coordinator, trial = deploy_trial("memory:closed-client", lose_client)

@@ -15,7 +15,7 @@ from syncpoint.coordinator.errors import ConfigurationError, SagaCompensated, St
 from syncpoint.saga.core import command_limits, interventions, marks, protocol
 from syncpoint.saga.journal.store import intervene
 from syncpoint.saga.replay import runner
-from syncpoint.testing import QUICK
+from syncpoint.testing import FAST_SETTINGS
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
 
@@ -39,7 +39,7 @@ class Shop:
 
     def __init__(self, body, log=None, exhausted="compensate", **fetch_options):
         self.log = log or f"memory:{uuid.uuid4().hex}"
-        self.coordinator = Coordinator(self.log, cluster="shop", settings=QUICK)
+        self.coordinator = Coordinator(self.log, cluster="shop", settings=FAST_SETTINGS)
         self.sagas = sagas = Sagas(
             self.coordinator, service="shop", exhausted=exhausted, undeclared_errors="compensate"
         )

@@ -25,7 +25,7 @@ from syncpoint import (
 from syncpoint.coordinator.model import Verdict, Vote, VoteKind
 from syncpoint.coordinator.transaction.context import enter_blocking, reset_current
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
-from syncpoint.testing import Memory, crash_at, lose_response, refuse
+from syncpoint.testing import Memory, crash_at, lose_response, vote_no
 from tests.support.saga.tally import Tally
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
@@ -67,7 +67,7 @@ async def test_aborted_transaction_sends_nothing(tally: Tally) -> None:
         async with tally.coordinator.transaction():
             await tally.sagas.send("t", "number", 1)
             raise LookupError
-    with pytest.raises(TransactionAborted), refuse(stock):
+    with pytest.raises(TransactionAborted), vote_no(stock):
         async with tally.coordinator.transaction():
             await stock.put("apples", 1)
             await tally.sagas.send("t", "number", 2)

@@ -21,7 +21,7 @@ from syncpoint import (
     TransactionError,
 )
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.testing import QUICK, lose_answer
+from syncpoint.testing import FAST_SETTINGS, lose_response
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
 
@@ -42,7 +42,7 @@ class Office:
     """An order approval service; each instance simulates one process on a shared log."""
 
     def __init__(self, log: str, service: str | None = None) -> None:
-        self.coordinator = Coordinator(log, cluster="shop", settings=QUICK)
+        self.coordinator = Coordinator(log, cluster="shop", settings=FAST_SETTINGS)
         self.sagas = sagas = Sagas(self.coordinator, service=service)
         self.began: list[str] = []
         self.may_begin = asyncio.Event()
@@ -114,7 +114,7 @@ async def test_events_are_deduplicated_ordered_and_buffered(
 
 async def test_event_is_sent_once_despite_lost_log_response(office: Office) -> None:
     await office.collect.with_id("many").start(2)
-    with lose_answer(office.coordinator, "append", times=1):
+    with lose_response(office.coordinator, "append", times=1):
         await office.sagas.send("many", "number", 1)
     await office.sagas.send("many", "number", 2)
     assert await office.sagas.handle("many").result() == [1, 2]
@@ -194,7 +194,7 @@ async def test_send_is_restricted_in_steps_transactions_and_saga_functions(offic
 
 
 async def test_handle_by_id_works_without_saga_definitions(office: Office) -> None:
-    web = Sagas(Coordinator(office.coordinator.log_url, cluster="web", settings=QUICK))
+    web = Sagas(Coordinator(office.coordinator.log_url, cluster="web", settings=FAST_SETTINGS))
     async with web._coordinator:
         order = web.handle("order-42")
         with pytest.raises(NoSuchSaga, match="order-42"):
@@ -241,7 +241,7 @@ async def test_saga_ids_are_scoped_by_service_for_events() -> None:
 
 
 def test_sync_saga_function_waits_for_events() -> None:
-    coordinator = Coordinator("memory:", cluster="shop", settings=QUICK)
+    coordinator = Coordinator("memory:", cluster="shop", settings=FAST_SETTINGS)
     sagas = Sagas(coordinator)
 
     @sagas.saga

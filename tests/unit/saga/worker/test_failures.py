@@ -13,7 +13,7 @@ from syncpoint import Coordinator, Sagas, TransactionError, Unknown
 from syncpoint.coordinator.errors import ConfigurationError, LogFull, SagaCompensated
 from syncpoint.saga.core.events import CancelOperation
 from syncpoint.saga.core.model import SagaState
-from syncpoint.testing import QUICK
+from syncpoint.testing import FAST_SETTINGS
 from tests.support.saga.ordering import Order, Shop
 from tests.support.virtual_time import hold_clock_until, virtual_clock
 from tests.support.waiting import PATIENCE, until
@@ -127,7 +127,7 @@ async def test_repeated_start_in_transaction_finds_saga(shop: Shop) -> None:
 
 async def test_result_waits_for_cancelled_parked_saga() -> None:
     undone, version = [], 1
-    coordinator = Coordinator("memory:sent back", cluster="shop", settings=QUICK)
+    coordinator = Coordinator("memory:sent back", cluster="shop", settings=FAST_SETTINGS)
     sagas = Sagas(coordinator)
 
     @sagas.step
@@ -166,7 +166,7 @@ async def test_result_waits_for_cancelled_parked_saga() -> None:
 
 
 async def test_exception_during_replay_is_reported() -> None:
-    coordinator = Coordinator("memory:replay raises", cluster="shop", settings=QUICK)
+    coordinator = Coordinator("memory:replay raises", cluster="shop", settings=FAST_SETTINGS)
     sagas, is_new = Sagas(coordinator), False
 
     @sagas.step(harmless=True)

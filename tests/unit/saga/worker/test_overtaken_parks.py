@@ -15,7 +15,7 @@ from syncpoint.saga.core.model import UNLOADED, EventSent, OwnerChanged, SagaPar
 from syncpoint.saga.journal import codec
 from syncpoint.saga.journal.store import intervene, read_entries, read_state
 from syncpoint.saga.worker.ownership import find_owner
-from syncpoint.testing import QUICK
+from syncpoint.testing import FAST_SETTINGS
 from tests.support.virtual_time import virtual_clock
 
 pytestmark = virtual_clock
@@ -48,8 +48,8 @@ class Shop:
 
     def __init__(self):
         log = f"memory:{uuid.uuid4().hex}"
-        self.worker = Coordinator(log, cluster="shop", settings=QUICK)
-        self.web = Coordinator(log, cluster="shop", settings=QUICK)
+        self.worker = Coordinator(log, cluster="shop", settings=FAST_SETTINGS)
+        self.web = Coordinator(log, cluster="shop", settings=FAST_SETTINGS)
         self.sagas = sagas = Sagas(self.worker, service="shop")
         self.client = Sagas(self.web, service="shop", run=False)
         self.is_reserved = False

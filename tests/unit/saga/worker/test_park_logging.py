@@ -13,7 +13,7 @@ import pytest
 from syncpoint import ConfigurationError, Coordinator, Sagas, TransactionError
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.saga.worker import park_logging
-from syncpoint.testing import QUICK
+from syncpoint.testing import FAST_SETTINGS
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
 
@@ -31,8 +31,8 @@ class Shop:
 
     def __init__(self, fault: str) -> None:
         log = f"memory:{uuid.uuid4().hex}"
-        self.orders = Coordinator(log, cluster="shop", settings=QUICK)
-        self.payments = Coordinator(log, cluster="shop", settings=QUICK)
+        self.orders = Coordinator(log, cluster="shop", settings=FAST_SETTINGS)
+        self.payments = Coordinator(log, cluster="shop", settings=FAST_SETTINGS)
         sagas = Sagas(self.orders, service="orders")
         self.called = called = Sagas(
             self.payments,
@@ -140,7 +140,7 @@ async def test_park_is_logged_with_the_parent_if_the_root_cannot_be_read(
 async def test_failure_location_has_the_application_and_the_last_frame(
     caplog, event, first, is_installed
 ):
-    coordinator = Coordinator("memory:", cluster="shop", settings=QUICK)
+    coordinator = Coordinator("memory:", cluster="shop", settings=FAST_SETTINGS)
     sagas = Sagas(coordinator, service="shop")
 
     def book() -> None:

@@ -27,7 +27,7 @@ from syncpoint.saga.core.model import (
 )
 from syncpoint.saga.journal.store import intervene
 from syncpoint.saga.worker.cancellation_replay import find_entries_to_replay
-from syncpoint.testing import QUICK
+from syncpoint.testing import FAST_SETTINGS
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
 
@@ -41,7 +41,7 @@ class Shop:
     """One process. Its saga `order` reserves, and waits inside `try` as `kind` says."""
 
     def __init__(self, log, kind="async", *, timeout=None, run=True):
-        self.coordinator = Coordinator(log, cluster="shop", settings=QUICK)
+        self.coordinator = Coordinator(log, cluster="shop", settings=FAST_SETTINGS)
         self.sagas = sagas = Sagas(self.coordinator, service="shop", run=run)
         self.calls = []
         self.is_down = False

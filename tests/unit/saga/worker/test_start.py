@@ -12,7 +12,7 @@ from syncpoint import Coordinator, LogUnavailable, Sagas, TransactionError
 from syncpoint.coordinator.log.journal import Journal
 from syncpoint.saga.worker.engine import START_CONCURRENCY
 from syncpoint.saga.worker.handle import RunHandle
-from syncpoint.testing import lose_answer, unreachable
+from syncpoint.testing import lose_response, unreachable
 from tests.support.saga.ordering import Order, Shop
 from tests.support.virtual_time import advance_clock, virtual_clock
 from tests.support.waiting import until
@@ -32,7 +32,7 @@ def get_journal(shop: Shop) -> Journal:
 
 
 async def test_start_is_retried_after_lost_response(shop: Shop) -> None:
-    with lose_answer(shop.coordinator, "start_saga"):
+    with lose_response(shop.coordinator, "start_saga"):
         assert await shop.place_order(Order("ada")) == "receipt for 1.5 kg"
     assert shop.did == ["reserve", "charge", "ship"]
 

@@ -12,7 +12,7 @@ from pydantic import SecretStr
 
 from syncpoint import Coordinator, Sagas, TransactionError
 from syncpoint.coordinator.errors import ConfigurationError, SagaCompensated, StepFailed
-from syncpoint.testing import QUICK
+from syncpoint.testing import FAST_SETTINGS
 from tests.support.coordinator.encryption import NEW_KEY, aes_codec
 from tests.support.virtual_time import virtual_clock
 
@@ -33,7 +33,9 @@ class Service:
     """One deploy of a saga that takes a step and then runs `body`."""
 
     def __init__(self, log, body, codec=None, default="compensate", **options):
-        self.coordinator = Coordinator(log, cluster="shop", settings=QUICK, payload_codec=codec)
+        self.coordinator = Coordinator(
+            log, cluster="shop", settings=FAST_SETTINGS, payload_codec=codec
+        )
         self.sagas = sagas = Sagas(self.coordinator, service="shop", undeclared_errors=default)
         self.calls = []
 

@@ -22,7 +22,7 @@ from syncpoint.saga.journal.store import (
     send_event,
 )
 from syncpoint.saga.worker.ownership import find_crashes, find_owner
-from syncpoint.testing import QUICK, saga_clock
+from syncpoint.testing import FAST_SETTINGS, saga_clock
 from tests.support.virtual_time import virtual_clock
 
 pytestmark = virtual_clock
@@ -34,7 +34,7 @@ class Process:
     """One process of a service, whose steps are appended to `calls`."""
 
     def __init__(self, log, calls, *, is_fixed=False):
-        settings = msgspec.structs.replace(QUICK, sweep_interval=1.0)
+        settings = msgspec.structs.replace(FAST_SETTINGS, sweep_interval=1.0)
         self.coordinator = Coordinator(log, cluster="shop", settings=settings)
         self.sagas = sagas = Sagas(self.coordinator, service="shop")
         self.replays = 0

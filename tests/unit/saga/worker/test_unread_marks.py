@@ -10,7 +10,7 @@ from syncpoint import Coordinator, Sagas
 from syncpoint.saga.core import marks
 from syncpoint.saga.journal.store import intervene
 from syncpoint.saga.worker.steps.step_context import current_run
-from syncpoint.testing import QUICK
+from syncpoint.testing import FAST_SETTINGS
 from tests.support.virtual_time import virtual_clock
 
 pytestmark = virtual_clock
@@ -26,7 +26,7 @@ class Declined(Exception):
 
 @pytest.fixture
 def coordinator():
-    return Coordinator("memory:", cluster="shop", settings=QUICK)
+    return Coordinator("memory:", cluster="shop", settings=FAST_SETTINGS)
 
 
 @pytest.fixture

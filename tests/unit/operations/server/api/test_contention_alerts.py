@@ -34,7 +34,7 @@ async def work(place, seconds=0.0, error=None, timeout=20):
     with suppress(TransactionAborted, ValueError, psycopg.Error):
         async with place.coordinator.transaction(timeout=timeout) as transaction:
             await transaction.admit()
-            transaction.token.busy()
+            transaction.admission.slot.busy()
             await transaction.enlist(place.stock)
             await transaction.enlist(place.bins)
             await asyncio.sleep(seconds)

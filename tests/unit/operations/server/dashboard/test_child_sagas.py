@@ -18,7 +18,7 @@ from syncpoint._operations.cli.saga_output import print_saga_list, show_saga
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint._operations.server.monitor.services import ServiceSurvey
 from syncpoint.saga.journal.listing import SagaSelection
-from syncpoint.testing import QUICK
+from syncpoint.testing import FAST_SETTINGS
 from tests.support.operations.server_app import ServerHarness
 from tests.support.waiting import until
 
@@ -45,7 +45,7 @@ class Shop(AsyncExitStack):
         return self
 
     def _create_coordinator(self):
-        return Coordinator(self.log, cluster="shop", settings=QUICK)
+        return Coordinator(self.log, cluster="shop", settings=FAST_SETTINGS)
 
     async def _start_orders(self):
         coordinator = self._create_coordinator()

@@ -20,7 +20,7 @@ from syncpoint._operations.cli import sagas as commands
 from syncpoint._operations.cli.saga_output import show_saga
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint.saga.journal.listing import SagaSelection
-from syncpoint.testing import QUICK
+from syncpoint.testing import FAST_SETTINGS
 from tests.support.operations.server_app import ServerHarness
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
@@ -48,7 +48,7 @@ class Shop(AsyncExitStack):
         return self
 
     def create_coordinator(self):
-        return Coordinator(self.log, cluster="shop", settings=QUICK)
+        return Coordinator(self.log, cluster="shop", settings=FAST_SETTINGS)
 
     @asynccontextmanager
     async def run_orders(self, *callees):

@@ -23,7 +23,7 @@ from syncpoint.saga.journal.retention import build_tombstone
 from syncpoint.saga.journal.store import intervene, read_state
 from syncpoint.saga.worker import driver
 from syncpoint.saga.worker.child_sagas import child_calls
-from syncpoint.testing import QUICK, saga_clock
+from syncpoint.testing import FAST_SETTINGS, saga_clock
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
 
@@ -39,7 +39,7 @@ class ParentSagaService:
 
     def __init__(self, log, calls, *, deadline=None, step_timeout=3, **retention):
         settings = msgspec.structs.replace(
-            QUICK, sweep_interval=1.0, saga_threads=1, drain_timeout=1000.0, **retention
+            FAST_SETTINGS, sweep_interval=1.0, saga_threads=1, drain_timeout=1000.0, **retention
         )
         self.coordinator = Coordinator(log, cluster="shop", settings=settings)
         self.sagas = sagas = Sagas(self.coordinator, service="shop", timeout=step_timeout)

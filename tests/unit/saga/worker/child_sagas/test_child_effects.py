@@ -17,7 +17,7 @@ from syncpoint import (
 from syncpoint.saga.core import interventions
 from syncpoint.saga.journal.retention import build_tombstone
 from syncpoint.saga.journal.store import intervene
-from syncpoint.testing import QUICK
+from syncpoint.testing import FAST_SETTINGS
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
 
@@ -36,10 +36,10 @@ class Travel:
 
     def __init__(self, seats, *, has_compensation=False):
         self.seats = seats
-        self.coordinator = Coordinator("memory:travel", cluster="travel", settings=QUICK)
+        self.coordinator = Coordinator("memory:travel", cluster="travel", settings=FAST_SETTINGS)
         self.sagas = sagas = Sagas(self.coordinator, service="travel")
         self.flight = self._define_flight(sagas)
-        self.airline = Coordinator("memory:travel", cluster="travel", settings=QUICK)
+        self.airline = Coordinator("memory:travel", cluster="travel", settings=FAST_SETTINGS)
         self._define_flight(Sagas(self.airline, service="airline"))
 
         @sagas.remote("airline", name="flight")

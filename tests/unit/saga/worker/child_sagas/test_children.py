@@ -22,7 +22,7 @@ from syncpoint.saga.core import interventions, marks
 from syncpoint.saga.journal.retention import build_tombstone
 from syncpoint.saga.journal.store import intervene
 from syncpoint.saga.worker.driver import SagaDriver
-from syncpoint.testing import QUICK
+from syncpoint.testing import FAST_SETTINGS
 from tests.support.saga.child_sagas import ParentChildSagas
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
@@ -269,7 +269,7 @@ async def test_waiting_for_child_frees_worker_slot(monkeypatch, slots, by_handle
     monkeypatch.setattr(
         "syncpoint.saga.worker.concurrency.thread_pool.INITIAL_STALL_TIMEOUT", 600.0
     )
-    settings = msgspec.structs.replace(QUICK, saga_threads=slots, max_concurrency=1)
+    settings = msgspec.structs.replace(FAST_SETTINGS, saga_threads=slots, max_concurrency=1)
     coordinator = Coordinator("memory:", cluster="shop", settings=settings)
     sagas, working = Sagas(coordinator), threading.BoundedSemaphore(slots)
 

@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from syncpoint import Coordinator, Sagas, TransactionError
-from syncpoint.testing import QUICK
+from syncpoint.testing import FAST_SETTINGS
 from tests.support.waiting import PATIENCE, until
 
 
@@ -15,7 +15,7 @@ from tests.support.waiting import PATIENCE, until
 async def test_late_call_with_a_key_starts_no_second_saga(has_saga_ended, monkeypatch):
     # As if another process made the retry: this one would wait for the first attempt's thread.
     monkeypatch.setattr("syncpoint.saga.worker.concurrency.admission.find_job", lambda *_: None)
-    coordinator = Coordinator("memory:", cluster="shop", settings=QUICK)
+    coordinator = Coordinator("memory:", cluster="shop", settings=FAST_SETTINGS)
     sagas = Sagas(coordinator, service="orders")
     threads = []
     may_call = threading.Event()

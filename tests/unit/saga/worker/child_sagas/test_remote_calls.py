@@ -27,7 +27,7 @@ from syncpoint import (
 from syncpoint._operations.admin.interventions import Intervention, apply_intervention
 from syncpoint.coordinator import tracing
 from syncpoint.saga.worker.child_sagas import child_calls
-from syncpoint.testing import QUICK
+from syncpoint.testing import FAST_SETTINGS
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
 
@@ -55,7 +55,7 @@ class OutOfStock(Exception):
 
 class Service:
     def __init__(self, log, name, **options):
-        settings = msgspec.structs.replace(QUICK, sweep_interval=1.0)
+        settings = msgspec.structs.replace(FAST_SETTINGS, sweep_interval=1.0)
         self.coordinator = Coordinator(log, cluster="shop", settings=settings)
         self.sagas = Sagas(self.coordinator, service=name, **options)
         self.tenant = ContextVar("tenant", default=None)

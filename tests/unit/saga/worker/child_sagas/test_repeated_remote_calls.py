@@ -16,14 +16,14 @@ from syncpoint.saga.core.model import ChildLinked, ChildStart, JournalEntry
 from syncpoint.saga.journal import codec
 from syncpoint.saga.journal.store import find_run, intervene
 from syncpoint.saga.worker.child_sagas import children
-from syncpoint.testing import QUICK, mock_step
+from syncpoint.testing import FAST_SETTINGS, mock_step
 from tests.support.marks import long
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
 
 pytestmark = virtual_clock
 
-SETTINGS = msgspec.structs.replace(QUICK, sweep_interval=1.0)
+SETTINGS = msgspec.structs.replace(FAST_SETTINGS, sweep_interval=1.0)
 
 
 def by_order(order, *_, **__):

@@ -17,14 +17,14 @@ from syncpoint import Coordinator, SagaCompensated, Sagas, Settings, Transaction
 from syncpoint.saga.core.model import AttemptFailed, AttemptRetried, JournalEntry, SagaParked
 from syncpoint.saga.journal.store import read_entries
 from syncpoint.saga.worker.steps import executor
-from syncpoint.testing import QUICK, saga_clock
+from syncpoint.testing import FAST_SETTINGS, saga_clock
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until, until_blocking
 
 pytestmark = virtual_clock
 
 SAGA_THREAD_PREFIXES = ("syncpoint step", "syncpoint <Loop")
-FEW_THREADS = msgspec.structs.replace(QUICK, saga_threads=3)
+FEW_THREADS = msgspec.structs.replace(FAST_SETTINGS, saga_threads=3)
 
 
 def make_service(log: str = "memory:") -> tuple[Coordinator, Sagas]:

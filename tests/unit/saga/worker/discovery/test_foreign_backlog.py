@@ -34,7 +34,9 @@ EXPORTS = ServiceIdentity("exports", "exports")
 @pytest.fixture(autouse=True)
 def default_sweep_interval(monkeypatch):
     """Keep the number of scans small, since these tests let minutes pass."""
-    monkeypatch.setattr(ordering, "QUICK", replace(ordering.QUICK, sweep_interval=1.0))
+    monkeypatch.setattr(
+        ordering, "FAST_SETTINGS", replace(ordering.FAST_SETTINGS, sweep_interval=1.0)
+    )
 
 
 def build_queued(number, function="export", service=EXPORTS):

@@ -22,13 +22,13 @@ from syncpoint._operations.admin.sagas import survey_sagas
 from syncpoint.saga.core import interventions, marks
 from syncpoint.saga.journal.monitor import SagaMonitor
 from syncpoint.saga.journal.store import intervene
-from syncpoint.testing import QUICK
+from syncpoint.testing import FAST_SETTINGS
 from tests.support.virtual_time import virtual_clock
 
 pytestmark = virtual_clock
 
 DEADLINE = 20
-SETTINGS = msgspec.structs.replace(QUICK, sweep_interval=2.0)
+SETTINGS = msgspec.structs.replace(FAST_SETTINGS, sweep_interval=2.0)
 KINDS = {
     "plain": {"harmless": True},
     "transactional": {"transactional": True, "harmless": True},

@@ -16,7 +16,7 @@ from syncpoint.saga.core.state import SagaJournalState
 from syncpoint.saga.journal.store import append_events, read_entries
 from syncpoint.saga.worker import driver
 from syncpoint.saga.worker.steps import step_context
-from syncpoint.testing import QUICK, Memory, retry_limit, saga_clock
+from syncpoint.testing import FAST_SETTINGS, Memory, retry_limit, saga_clock
 from tests.integration.howto.page import DOCS, blocks
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until, until_blocking
@@ -31,7 +31,7 @@ def stock():
 
 @pytest.fixture
 def coordinator(stock):
-    return Coordinator("memory:", cluster="shop", participants=[stock], settings=QUICK)
+    return Coordinator("memory:", cluster="shop", participants=[stock], settings=FAST_SETTINGS)
 
 
 @pytest.fixture
@@ -176,7 +176,7 @@ async def test_transactional_step_commits_after_wait_beyond_retention(coordinato
         attempts.append(sagas.attempt())
         await stock.put("chair", len(attempts))
         if len(attempts) == 1:
-            sagas.retry_after(QUICK.retention + QUICK.max_timeout + 10)
+            sagas.retry_after(FAST_SETTINGS.retention + FAST_SETTINGS.max_timeout + 10)
             raise ValueError("quota exceeded")
 
     order = define_saga(sagas, charge)

@@ -22,7 +22,7 @@ from syncpoint.coordinator.model import (
     id_floor,
 )
 from syncpoint.saga.worker.steps.transactional import CommittedAttempt, TransactionalOperation
-from syncpoint.testing import QUICK, Memory, MemoryStore, lose_answer, unreachable
+from syncpoint.testing import FAST_SETTINGS, Memory, MemoryStore, lose_response, unreachable
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
 
@@ -39,7 +39,7 @@ class Worker:
         self.stock = Memory("stock", store)
         participants = [self.stock]
         self.coordinator = Coordinator(
-            f"memory:{name}", cluster="shop", participants=participants, settings=QUICK
+            f"memory:{name}", cluster="shop", participants=participants, settings=FAST_SETTINGS
         )
         self.book = TransactionalOperation(self.coordinator, CLAIM)
 
@@ -49,7 +49,7 @@ class Worker:
     async def run_attempt(self, attempt: TransactionId, value: str) -> None:
         async with self.book.attempt(attempt) as transaction:
             await self.stock.put("booked", value)
-            transaction.attach(value.encode())
+            transaction.contents.attach(value.encode())
 
 
 @pytest.fixture
@@ -109,7 +109,7 @@ async def test_takeover_aborts_stalled_attempt(
     with pytest.raises(TransactionAborted):
         async with one.book.attempt(first) as transaction:
             await one.stock.put("slept", "by one")
-            transaction.attach(b"by one")
+            transaction.contents.attach(b"by one")
             assert await other.book.decide(first) is None
             await other.run_attempt(second, "by another")
     assert one.stock.committed == {"booked": "by another"}
@@ -120,14 +120,14 @@ async def test_unknown_outcome_is_resolved(workers: tuple[Worker, Worker], stand
     one, other = workers
     attempt = one.new_attempt_id()
     if stands:
-        cut = lose_answer(one.coordinator, "propose", times=1_000)
+        cut = lose_response(one.coordinator, "propose", times=1_000)
     else:
         cut = unreachable(one.coordinator)
     with cut:  # the other worker has its own connection to the log
         with pytest.raises(OutcomeUnknown):
             async with one.book.attempt(attempt, timeout=1) as transaction:
                 await one.stock.put("booked", "by one")
-                transaction.attach(b"by one")
+                transaction.contents.attach(b"by one")
         outcome = await other.book.decide(attempt)
     assert outcome == (CommittedAttempt(attempt, b"by one") if stands else None)
 
@@ -236,7 +236,7 @@ async def test_sync_attempt_runs_in_its_thread(
     def work() -> None:
         with one.book.attempt_blocking(attempt) as transaction:
             one.stock.blocking.put("booked", "by a thread")
-            transaction.attach(b"by a thread")
+            transaction.contents.attach(b"by a thread")
 
     await asyncio.to_thread(work)
     assert await other.book.decide(attempt) == CommittedAttempt(attempt, b"by a thread")
@@ -283,7 +283,7 @@ async def test_next_step_sees_the_writes_of_a_step_with_an_unknown_outcome() -> 
 
     async with coordinator:
         with ExitStack() as outage:
-            with lose_answer(coordinator, "propose", times=1_000) as fault:
+            with lose_response(coordinator, "propose", times=1_000) as fault:
                 handle = await order.start()
                 await until(lambda: fault.struck)
                 outage.enter_context(unreachable(stock))
