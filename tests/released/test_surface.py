@@ -36,6 +36,7 @@ BREAKS = (
     "had undeclared_errors='compensate'",
     "had unenlisted_work='warn'",
     " --no-sagas is gone",
+    " check --rollback-to 0.3.0 is gone",
     '[serve] has no "lra_loopback" any more',
     *(
         f" {schema} properties {name} {change}"
