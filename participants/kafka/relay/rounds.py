@@ -30,6 +30,7 @@ from syncpoint.coordinator.errors import (
     one_line,
 )
 from syncpoint.coordinator.runtime.log_setup import describe_error_type, emit, retry_level
+from syncpoint.coordinator.runtime.retry import exponential_delay
 from syncpoint.coordinator.runtime.scheduling import bind_clock
 from syncpoint.coordinator.runtime.workloads import running_as
 from syncpoint.coordinator.transaction.context import require_running
@@ -591,15 +592,14 @@ class Relay:
 
     def _block_topic(self, row: OutboxRow, reason: str, max_backoff: float) -> None:
         previous = self._blocked.get(row.topic)
-        delay = INITIAL_ROW_BACKOFF
         attempts = 1
         if previous is not None and previous.id == row.id:
-            delay = min(2 * previous.backoff, max_backoff)
             attempts += previous.attempts
         elif previous is not None:
             self._unblock_topic(row.topic)
+        delay = exponential_delay(INITIAL_ROW_BACKOFF, attempts - 1, max_backoff)
         retry_at = asyncio.get_running_loop().time() + delay
-        self._blocked[row.topic] = BlockedTopic(row.id, reason, retry_at, delay, attempts)
+        self._blocked[row.topic] = BlockedTopic(row.id, reason, retry_at, attempts)
         message = (
             "row {row:d} of syncpoint_outbox cannot be published, and blocks the later rows for "
             "topic {topic}: {reason}. Fix the cause, or delete the row; retrying in {seconds:.0f} s"
@@ -639,7 +639,6 @@ class BlockedTopic(msgspec.Struct):
     id: int
     reason: str
     retry_at: float
-    backoff: float
     attempts: int
 
 
