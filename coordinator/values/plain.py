@@ -1,7 +1,7 @@
 """Plain JSON, which msgspec and pydantic write and validate.
 
-It is the form of values that JSON holds without loss, of input from outside, and of everything
-that 0.1.0 and 0.2.0 stored.
+It is the form of values that JSON holds without loss, and of input from outside. A stored value of
+any type may have it.
 """
 
 from __future__ import annotations

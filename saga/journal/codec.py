@@ -46,9 +46,9 @@ DELIVERY_FUNCTION = "syncpoint:send"
 """The function name of a run that holds the events of a transaction; see `worker.outbox`."""
 
 FORMAT_VERSION = 1
-QUEUED_START_VERSION = 3
+MAX_START_VERSION = 3
 """The highest format of a stored start record. All its formats have the same layout."""
-EXACT_VALUES_VERSION = 2
+MAX_ENTRY_VERSION = 2
 """The highest format of a stored entry. Both formats have the same layout."""
 
 _T = TypeVar("_T")
@@ -154,9 +154,7 @@ def _to_stored_entry(entry: JournalEntry) -> _StoredEntry:
 
 def decode_entry(data: bytes, *, run: str, number: int) -> JournalEntry:
     """Decode entry `number` of a run. Raises `ValueError` if it is damaged or too new."""
-    stored = unframe(
-        data, _entry_decoder, f"entry {number} of saga run {run}", EXACT_VALUES_VERSION
-    )
+    stored = unframe(data, _entry_decoder, f"entry {number} of saga run {run}", MAX_ENTRY_VERSION)
     events = _merge_events(stored.required, stored.optional) if stored.optional else stored.required
     events = tuple(map(restore_arguments, events))
     return JournalEntry(WriterToken(stored.token.hex()), stored.clock_ms, events)
@@ -192,7 +190,7 @@ def to_stored_start(body: SagaStartRecord) -> Any:
 
 def decode_start(data: bytes, *, run: str) -> SagaStartRecord:
     """Decode the body of a run's start record. Raises `ValueError` if it is damaged or too new."""
-    return unframe(data, _start_decoder, f"the start of saga run {run}", QUEUED_START_VERSION)
+    return unframe(data, _start_decoder, f"the start of saga run {run}", MAX_START_VERSION)
 
 
 def peek_arguments(data: bytes) -> bytes:

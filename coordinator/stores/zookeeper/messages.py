@@ -248,7 +248,7 @@ TABLES = (
     "resource", "past", "incident", "word", "member", "part",
 )  # fmt: skip
 _LAZY_TABLES = ("holder", "wait")
-"""Created on first use: earlier releases refuse to start a log under a prefix with such a node."""
+"""Created on first use, because an existing log may lack them."""
 NO_BUCKET = "-"
 
 

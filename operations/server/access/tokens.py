@@ -77,8 +77,6 @@ class AccessToken(msgspec.Struct, frozen=True):
     """The stored form of a token. Times are wall-clock milliseconds on this machine.
 
     The `digest` of a limited token continues with a space and a JSON list of saga functions.
-    Releases without limits would drop a separate field. They preserve and sign this one, and
-    reject the token because no secret matches it.
     """
 
     id: str

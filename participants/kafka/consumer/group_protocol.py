@@ -5,8 +5,8 @@ are named after the database. Clients with `group.protocol=consumer` (KIP-848) a
 rule: the broker converts a classic group for them, and lets any classic member join theirs.
 
 The broker refuses the conversion if an assignment has user data. It has none before the group's
-first assignment, after an interrupted rebalance, or from a leader of release 0.8.0. A conversion
-makes every classic member rejoin, so a member also checks the group after each assignment.
+first assignment, or after an interrupted rebalance. A conversion makes every classic member rejoin,
+so a member also checks the group after each assignment.
 
 A member that performs retry requests appends `RETRY_MARK` to its subscription, where monitoring
 finds it. The protocol lets readers ignore trailing bytes, while user data belongs to the assignor.

@@ -62,7 +62,6 @@ class Position(NamedTuple):
     elections (KIP-320). Each committed offset therefore carries the topic id and leader epoch as
     its metadata. An offset without them, such as one that an operator has set, is trusted if it is
     in range. So is one from a broker without topic ids, which has an empty id and the epoch 0.
-    Releases up to 0.8.0 take that for an operator's offset, whereas a made-up id would stop them.
     """
 
     offset: int
@@ -321,7 +320,7 @@ def _choose_offset(
         loss = ""
         offset = last if starts_at_end else first
     if stored == Position(first - 1) and not was_consumed:
-        # Up to 0.3.0, a consumer that had caught up left its offset at the last marker.
+        # The stored offset of a consumer that had caught up may be that of the last marker.
         loss += ", but that is probably only a transaction marker"
     elif loss and reset is None:
         raise PositionLost(

@@ -14,8 +14,8 @@ therefore written only if the first and the last open record have the same epoch
 that epoch is known. It carries that epoch, so the leader refuses it if a later transaction has
 written to the partition in the meantime.
 
-A late copy of a request that an earlier release resent can also stay open. It follows the marker
-of its single-use id, so it belongs to no transaction, and is aborted whatever the decision was.
+A late copy of a resent request can also stay open. It follows the marker of
+its single-use id, so it belongs to no transaction, and is aborted whatever the decision was.
 """
 
 from __future__ import annotations

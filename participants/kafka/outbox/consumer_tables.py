@@ -8,10 +8,10 @@
 - `transaction_id` is the latest transaction that also wrote elsewhere, which a new owner awaits;
 - `failed_offset` and `failure` describe a record that is being retried, without user data.
 
-The message of that failure may quote the record, and release 0.8.0 shows `failure` to every role
-and parses the other columns. So it has a row of its own, which that release does not select:
-`participant` is empty, `group_id` is `participant/group`, `next_offset` is the failed offset, and
-`metadata` is `failure: message`. It counts only while it matches the position's failure.
+The message of that failure may quote the record, whereas every role may see `failure`. So the
+message has a row of its own: `participant` is empty, `group_id` is `participant/group`,
+`next_offset` is the failed offset, and `metadata` is `failure: message`. It counts only while it
+matches the position's failure.
 
 The low fill factor keeps the versions of a row on one page, so that updates leave the index alone.
 

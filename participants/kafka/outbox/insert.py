@@ -66,8 +66,8 @@ def encode_transaction(transaction: TransactionId) -> int:
     """Return the `created_at`, in Unix microseconds, by which rows name their transaction.
 
     It is the millisecond in which the transaction began, followed by a hash of its id. A new column
-    would need a migration, and an older relay would publish a header. Two transactions rarely have
-    the same value, and then their rows only wait for both.
+    would need a migration, and the relay publishes every header. Two transactions rarely have the
+    same value, and then their rows only wait for both.
     """
     return id_time_ms(transaction) * 1000 + crc32(transaction.encode()) % 1000
 

@@ -476,7 +476,7 @@ class KafkaBranchCompleter:
     ) -> None:
         """Raise `KafkaUnavailable` if late requests reopened a single-use id and wrote offsets.
 
-        Earlier releases resend such requests. The check is skipped without READ on the topic.
+        Only a resent request is late. The check is skipped without READ on the topic.
         """
         for topic, number in description.partitions:
             if topic != _OFFSETS_TOPIC:

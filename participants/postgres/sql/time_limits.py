@@ -109,7 +109,7 @@ def limit_own_transaction(log: LogId) -> str:
 def with_unlock(ending: bytes) -> bytes:
     """Make the message that ends a branch release its limit lock, without returning more rows.
 
-    A pooler may pass the backend to a process on 0.5.0, which would take the lock for its user's.
+    A pooler may pass the backend to another client, which must not inherit the lock.
     """
 
     def build_query(unlock: str) -> bytes:

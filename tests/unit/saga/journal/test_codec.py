@@ -188,3 +188,11 @@ def test_start_record_is_bound_to_its_run() -> None:
     assert codec.decode_start(written, run=RUN) == body
     with pytest.raises(ValueError, match=r"start of saga run .* is damaged"):
         codec.decode_start(written, run=ATTEMPT)
+
+
+def test_stored_records_of_higher_formats_are_read() -> None:
+    entry = b"\x02" + _encode_as_newer_version([["format 2"]])[1:]
+    assert codec.decode_entry(entry, run=RUN, number=0).events == (OldReaderGuard(),)
+    body = codec.SagaStartRecord(b"[42]", "3f" * 6)
+    for version in (b"\x02", b"\x03"):
+        assert codec.decode_start(version + codec.encode_start(body, run=RUN)[1:], run=RUN) == body
