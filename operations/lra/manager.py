@@ -34,8 +34,8 @@ from syncpoint.participants.lra.protocol import ActionStatus, Links, Participant
 from syncpoint.saga.core.model import SagaFinished
 from syncpoint.saga.journal.codec import is_lra
 from syncpoint.saga.journal.retention import build_tombstone, purge_sagas
-from syncpoint.saga.worker.engine import PURGE_INTERVAL
 from syncpoint.saga.worker.polling import next_poll_delay
+from syncpoint.saga.worker.purging import PURGE_INTERVAL
 
 from . import rules
 from .callbacks import CallbackClient

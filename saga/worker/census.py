@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
+from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.errors import LogUnavailable
-from syncpoint.coordinator.log.journal import SagaRun
+from syncpoint.coordinator.log.journal import Journal, SagaRun
+from syncpoint.coordinator.members.base import SagaWorker
 from syncpoint.coordinator.members.jobs import ElectedJob, Pause
 from syncpoint.coordinator.runtime.log_setup import describe_error_type, emit
 from syncpoint.coordinator.runtime.scheduling import bind_clock
@@ -32,11 +33,11 @@ from ..journal.store import (
     iter_due_pages,
     read_summary,
 )
+from ..log_records import logger
+from .clock import WorkerClock
+from .concurrency.capacity import SagaCapacity
 from .discovery.queue import LATE_WRITE_MS, QueueCursor
-from .steps.executor import logger
-
-if TYPE_CHECKING:
-    from .engine import SagaEngine
+from .election import WorkerElection
 
 CENSUS_DELAY_FACTOR = 10
 """The delay after a census, as a multiple of its duration."""
@@ -52,12 +53,26 @@ class SagaCensusJob:
     Its older counts would otherwise hide the current ones when the gauges are aggregated.
     """
 
-    def __init__(self, host: SagaEngine, functions: Collection[str]) -> None:
-        self._host = host
+    def __init__(
+        self,
+        transactions: TransactionEngine,
+        functions: Collection[str],
+        journal: Journal,
+        clock: WorkerClock,
+        election: WorkerElection,
+        capacity: SagaCapacity,
+        describe: Callable[[], SagaWorker],
+    ) -> None:
+        self._engine = transactions
         self._functions = functions
-        self._stats = host.transactions.stats.sagas
-        self._clock = bind_clock(host.transactions.loop)
-        self._job = ElectedJob(host.transactions.duties, "saga-census", self._list_duties)
+        self._journal = journal
+        self._clock = clock
+        self._election = election
+        self._capacity = capacity
+        self._describe = describe
+        self._stats = transactions.stats.sagas
+        self._loop_time = bind_clock(transactions.loop)
+        self._job = ElectedJob(transactions.duties, "saga-census", self._list_duties)
         self._monitor = SagaMonitor()
         self._cursor = QueueCursor()
         self._waiting: list[UnloadedCount] = []
@@ -68,8 +83,8 @@ class SagaCensusJob:
         """Keep the counts up to date until cancelled."""
         for name in self._functions:
             self._stats.functions[self._stats.labels.function(name)]  # `rate()` needs the zeros
-        self._stats.used_slots[self] = self._host.capacity.count_used
-        self._stats.workers[self] = self._host.describe
+        self._stats.used_slots[self] = self._capacity.count_used
+        self._stats.workers[self] = self._describe
         try:
             await self._job.run(
                 self._run_round,
@@ -88,14 +103,14 @@ class SagaCensusJob:
 
     @property
     def _is_helping(self) -> bool:
-        return self._is_wanted and self._host.transactions.duties.is_help_needed
+        return self._is_wanted and self._engine.duties.is_help_needed
 
     def _list_duties(self) -> list[str]:
-        return [self._host.name_duty("census")] if self._is_wanted else []
+        return [self._election.name_duty("census")] if self._is_wanted else []
 
     def _choose_pause(self) -> Pause:
-        delay = min((self._clock() - self._started_at) * CENSUS_DELAY_FACTOR, MAX_CENSUS_DELAY)
-        return Pause(max(self._host.transactions.settings.sweep_interval, delay), delay)
+        delay = min((self._loop_time() - self._started_at) * CENSUS_DELAY_FACTOR, MAX_CENSUS_DELAY)
+        return Pause(max(self._engine.settings.sweep_interval, delay), delay)
 
     def _report_failure(self, error: Exception, _failures: int) -> None:
         if not isinstance(error, LogUnavailable):  # the scan for takeovers reports outages
@@ -105,24 +120,24 @@ class SagaCensusJob:
 
     async def _run_round(self) -> None:
         if self._job.is_holder or self._is_helping:
-            self._started_at = self._clock()
+            self._started_at = self._loop_time()
             await self._count()
         else:
             await self._stand_by()
 
     async def _stand_by(self) -> None:
-        self._started_at = self._clock()
+        self._started_at = self._loop_time()
         if not self._is_helping:
             self._stats.censuses.pop(self._monitor, None)
 
     async def _iter_due_ranges(self, *ranges: tuple[int, int]) -> AsyncIterator[Sequence[SagaRun]]:
         for bounds in ranges:
-            async for page in iter_due_pages(self._host.journal, *bounds, self._functions):
+            async for page in iter_due_pages(self._journal, *bounds, self._functions):
                 yield page
 
     async def _iter_runnable(self, at_ms: int) -> AsyncIterator[Sequence[SagaRun]]:
         """Yield the sagas that need not wait. While there are none, skip other services' queues."""
-        began = self._clock()
+        began = self._loop_time()
         first_ms = self._cursor.get_first_ms(began)
         ranges = [(0, at_ms)] if first_ms == PASSED_ON else [(0, 0), (first_ms, at_ms)]
         next_ms = at_ms - LATE_WRITE_MS
@@ -130,14 +145,13 @@ class SagaCensusJob:
             if page:
                 next_ms = PASSED_ON
             yield page
-        self._cursor.advance(first_ms, next_ms, self._clock() - began, self._clock())
+        self._cursor.advance(first_ms, next_ms, self._loop_time() - began, self._loop_time())
 
     async def _count(self) -> None:
-        host = self._host
         monitor = self._monitor
-        clock = self._clock
-        read = partial(read_status, read_timeline=partial(read_summary, host.journal))
-        at_ms = host.clock.now_ms()
+        clock = self._loop_time
+        read = partial(read_status, read_timeline=partial(read_summary, self._journal))
+        at_ms = self._clock.now_ms()
         if self._started_at >= self._recount_at:
             later = self._iter_due_ranges(
                 (at_ms + 1, PARKED_DUE_TIMES[0] - 1), (DUE_AT_EVENT, DUE_AT_EVENT)
@@ -151,10 +165,10 @@ class SagaCensusJob:
         )
         unloaded = self._waiting + await count_unloaded(stopped, SagaActivity.PARKED)
         statuses = monitor.statuses
-        at_ms = host.clock.now_ms()
-        threshold = FailureThreshold.from_settings(host.transactions.settings)
+        at_ms = self._clock.now_ms()
+        threshold = FailureThreshold.from_settings(self._engine.settings)
         monitor.workers.update(
-            host.transactions.cluster.known_members, at_ms, host.transactions.settings.overdue_after
+            self._engine.cluster.known_members, at_ms, self._engine.settings.overdue_after
         )
         stuck = find_stuck(statuses, threshold, monitor.workers, at_ms)
         census = take_census(
@@ -163,6 +177,6 @@ class SagaCensusJob:
             at_ms,
             self._functions,
             unloaded,
-            alive=host.transactions.cluster.known_members,
+            alive=self._engine.cluster.known_members,
         )
         self._stats.censuses[monitor] = census

@@ -1,94 +1,70 @@
 """Run the sagas of one open coordinator: those started here and those whose owner has died.
 
-Any process of a service may continue any of its sagas, and none of another service's. Member
-liveness only determines who should try a takeover; the journal decides who owns the saga. `scanner`
-finds abandoned sagas, `queue` claims due ones, and `takeovers` continues both.
-
-A saga that waits for long is *unloaded*: its owner gives it up with an entry, and then stores its
-due time in the log. Scans skip the sagas that are not due yet, and any entry removes the due time.
-A process that dies between the two writes leaves a saga without an owner, which the next scan
-loads.
+The engine builds the worker's parts, starts their jobs, and gives each saga its driver. No part
+knows the engine; those that find a saga to run get its `drive` method. The package's docstring
+follows a saga through them.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
-import random
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import LogUnavailable, TransactionError
 from syncpoint.coordinator.log.journal import SagaRun
-from syncpoint.coordinator.log.space import SpaceMonitor
 from syncpoint.coordinator.members.base import SagaWorker
-from syncpoint.coordinator.members.jobs import ElectedJob, RoundResult
-from syncpoint.coordinator.model import RunId, SagaStart, TransactionId, id_time_ms
-from syncpoint.coordinator.runtime.log_setup import emit
+from syncpoint.coordinator.model import RunId, SagaStart
 from syncpoint.coordinator.runtime.scheduling import (
     bind_clock,
     run_background_job,
     wait_with_timeout,
 )
 
-from ..core.model import UNLOADED, JournalEntry
+from ..core.model import JournalEntry
 from ..core.protocol import SagaPhase
 from ..definition.saga import SagaDefinition
 from ..journal import codec
 from ..journal.envelopes import with_payload_codec
-from ..journal.retention import build_tombstone, purge_sagas
 from ..journal.starts import get_arguments, unconfirmed_start_error, write_start
-from ..journal.store import append_events, choose_idle_due_time
 from ..journal.workers import describe_worker
-from ..log_records import log_saga
 from ..registry import SagaRegistry
 from ..replay.context_variables import SagaContext
-from ..serialization.signature import RecordedFunction
 from .census import SagaCensusJob
 from .child_sagas.child_calls import ChildWaits
 from .clock import WorkerClock
-from .concurrency.attempt_threads import has_jobs
+from .concurrency.backlog import LimitBacklogs
 from .concurrency.capacity import SagaCapacity
 from .concurrency.start_gate import SagaOverloads
 from .concurrency.thread_pool import SagaThreadPool
+from .discovery.blocks import BlockedSagas
+from .discovery.claims import QueueClaimer
 from .discovery.fitness import WorkerFitness
-from .discovery.queue import MAX_BATCH, WorkQueue
+from .discovery.inputs import InputValidator
+from .discovery.pacing import QueuePacer
+from .discovery.queue import WorkQueue
 from .discovery.scanner import SagaScanner
 from .discovery.scheduler import Scheduler
 from .discovery.takeovers import ParkedTimers, SagaTakeovers
-from .discovery.watch_list import Block, WatchList
-from .driver import PARKED_REASON, SagaDriver
-from .event_delivery import HeldDeliveries
-from .locks import release_ended_saga_locks
+from .discovery.watch_list import WatchList
+from .driver import SagaDriver
+from .election import WorkerElection
+from .event_delivery import EventDeliveries
+from .journal_polls import JournalPoller
 from .outcomes import OutcomeWaiters
-from .polling import EVENT_POLL_INTERVAL, next_poll_delay, run_in_batches
+from .purging import SagaPurger
 from .row_waits import RowWaits
-from .steps.executor import StepExecutor, logger
+from .steps.executor import StepExecutor
 from .tasks import WorkerTasks
+from .unloading import UNLOAD_INTERVAL, SagaUnloader
 
 START_CONCURRENCY = 256
 """Starts that are sent to the log at a time, so that its requests do not time out in a burst."""
 
 TIMEOUT_PARTS = 10
 """A long turn of the event loop uses up at most one of this many parts of a start's timeout."""
-
-PURGE_INTERVAL = 60.0
-"""Average seconds between purges."""
-
-IDLE_LOCK_ROUNDS = 60
-"""Purges that skip the search for locks after one search found no saga locks.
-
-To find them, ZooKeeper has to list the names of all idempotency keys.
-"""
-
-UNLOAD_INTERVAL = 1.0
-UNLOAD_AFTER = 5.0
-"""Seconds for which a saga stays idle in memory, plus a time per entry that a load replays."""
-UNLOAD_AFTER_PER_ENTRY = 0.1
-MIN_UNLOADED_MS = 60_000
-"""A saga that is due sooner stays in memory."""
 
 
 class SagaEngine:
@@ -97,38 +73,105 @@ class SagaEngine:
     def __init__(
         self, coordinator: Coordinator, registry: SagaRegistry, clock: WorkerClock
     ) -> None:
-        self.transactions = coordinator._require_engine()
-        log = self.transactions.log
-        self.journal = with_payload_codec(log, coordinator._payloads)
+        self.transactions = transactions = coordinator._require_engine()
+        self.registry = registry
+        self.journal = journal = with_payload_codec(transactions.log, coordinator._payloads)
         self.clock = clock
-        self.tasks = WorkerTasks()
-        self.outcomes = OutcomeWaiters(self.transactions, self.tasks)
-        self.drivers: dict[RunId, SagaDriver] = {}
-        self.watched = WatchList()
-        self.threads = SagaThreadPool(self.transactions.settings.saga_threads)
+        self.tasks = tasks = WorkerTasks()
+        self.outcomes = OutcomeWaiters(transactions, tasks)
+        self.watched = watched = WatchList()
+        self.election = election = WorkerElection(transactions, registry, tasks)
+        self.blocked = blocked = BlockedSagas(watched, election)
+        pacer = QueuePacer(transactions, registry, election)
+
+        # The sagas in memory.
+        drivers: dict[RunId, SagaDriver] = {}
+        self.drivers = drivers
+        self.capacity = capacity = SagaCapacity(
+            transactions.settings.saga_concurrency, pacer.on_room, self._get_function_name
+        )
+        self.threads = SagaThreadPool(transactions.settings.saga_threads)
         self.executor = StepExecutor(self, coordinator, registry, clock)
-        self._has_new_driver = asyncio.Event()
-        self.scanner = SagaScanner(self, registry)
-        self.takeovers = SagaTakeovers(self, registry)
-        self.scheduler = Scheduler(self, registry, coordinator._payloads)
         self.child_waits = ChildWaits(self)
         self.row_waits = RowWaits(self)
-        self.held_deliveries = HeldDeliveries(self)
-        self.fitness = WorkerFitness(self)
         self.saga_overloads = SagaOverloads()
-        self.queue = WorkQueue(self, registry)
-        self.capacity = SagaCapacity(
-            self.transactions.settings.saga_concurrency, self.queue.on_room, self._get_function_name
+        self._poller = JournalPoller(journal, drivers)
+        backlogs = LimitBacklogs()
+        self._unloader = SagaUnloader(
+            journal, clock, drivers, watched, self.outcomes, self.child_waits, backlogs
         )
-        self._purge_sagas = partial(purge_sagas, coordinator, cursors={})
-        self.registry = registry
-        self._services = registry.services
-        self._variables = registry.context_variables
-        self._event_poll_delay = EVENT_POLL_INTERVAL
-        self._lock_rounds_to_skip = 0
-        self._space_monitor = SpaceMonitor()
-        self._definitions: Sequence[RecordedFunction] = ()
-        self._code = ""
+        self.fitness = fitness = WorkerFitness(
+            transactions, journal, clock, election, drivers, self._unloader
+        )
+
+        # The search for sagas in the log.
+        self._inputs = InputValidator(registry, journal, clock, watched, self.drive)
+        self.queue = queue = WorkQueue(
+            transactions,
+            registry,
+            journal,
+            clock,
+            drivers,
+            capacity,
+            blocked,
+            fitness,
+            pacer,
+            backlogs,
+            self.drive,
+        )
+        self.takeovers = takeovers = SagaTakeovers(
+            transactions,
+            registry,
+            journal,
+            clock,
+            tasks,
+            election,
+            drivers,
+            watched,
+            blocked,
+            fitness,
+            queue,
+            self.drive,
+        )
+        self.deliveries = EventDeliveries(transactions, journal, clock, tasks, takeovers)
+        self.claimer = QueueClaimer(
+            transactions,
+            registry,
+            journal,
+            clock,
+            tasks,
+            election,
+            drivers,
+            capacity,
+            fitness,
+            pacer,
+            queue,
+            takeovers,
+            self._inputs,
+            self.drive,
+        )
+        self.scanner = SagaScanner(
+            transactions,
+            registry,
+            journal,
+            clock,
+            tasks,
+            election,
+            drivers,
+            watched,
+            blocked,
+            self.outcomes,
+            self._poller,
+            pacer,
+            queue,
+            takeovers,
+            self.deliveries,
+        )
+        self.scheduler = Scheduler(
+            transactions, registry, coordinator._payloads, journal, clock, election, takeovers
+        )
+        self._purger = SagaPurger(coordinator, transactions, journal, election)
+
         self._start_slots = asyncio.Semaphore(START_CONCURRENCY)
         self._start_confirmed_at = 0.0
         self._start_timed_out = False  # since the last confirmation
@@ -140,24 +183,30 @@ class SagaEngine:
         interval = self.transactions.settings.sweep_interval
         run_job = partial(run_background_job, expected=(LogUnavailable,))  # scans report an outage
         periodic: list[tuple[str, Callable[[], Awaitable[None]], float]] = [
-            ("saga-unload", self._unload_idle, UNLOAD_INTERVAL),
+            ("saga-unload", self._unloader.unload_idle, UNLOAD_INTERVAL),
             ("saga-release", self.fitness.release_blocked, UNLOAD_INTERVAL),
             ("saga-parked", partial(self.takeovers.retry_parked, set()), interval),
         ]
         sleep = self.transactions.duties.ticker.sleep
+        functions = self.registry.functions.keys()
+        census = SagaCensusJob(
+            self.transactions,
+            functions,
+            self.journal,
+            self.clock,
+            self.election,
+            self.capacity,
+            self.describe,
+        )
         jobs = [
             self.scanner.run(),
-            self.queue.run(),
-            self.queue.head_starts.run(),
-            ParkedTimers(self, self.registry.functions.keys()).run(),
-            run_job("saga-events", self._poll_events, self._wait_for_event_poll),
+            self.claimer.run(),
+            self.claimer.head_starts.run(),
+            ParkedTimers(functions, self.journal, self.clock, self.election, self.queue).run(),
+            self._poller.run(),
             *(run_job(name, work, partial(sleep, seconds)) for name, work, seconds in periodic),
-            self.create_job("saga-purge").run_costly(
-                self._purge,
-                lambda: PURGE_INTERVAL * random.uniform(0.5, 1.5),
-                report_outage=_report_failed_purge,
-            ),
-            SagaCensusJob(self, self.registry.functions).run(),
+            self._purger.run(),
+            census.run(),
         ]
         self.tasks.running += [*map(asyncio.create_task, jobs), self.scheduler.start()]
 
@@ -195,7 +244,7 @@ class SagaEngine:
         Raises:
             LogUnavailable: The saga may have started.
         """
-        context = SagaContext(self._variables, saga.name, body.context)
+        context = SagaContext(self.registry.context_variables, saga.name, body.context)
         clock = bind_clock(asyncio.get_running_loop())
         timeout = self.transactions.settings.timeout
         queued_at = clock()
@@ -207,7 +256,7 @@ class SagaEngine:
             if seconds <= 0:
                 raise unconfirmed_start_error(start, timeout)
             driver = self.drivers[start.run] = SagaDriver(self, start, saga, context, body)
-            self._has_new_driver.set()
+            self._poller.has_new_driver.set()
             started = driver.begin(start, body.arguments)
 
             def give_up() -> None:
@@ -240,18 +289,18 @@ class SagaEngine:
         if saga is None or run in self.drivers:
             return
         body = codec.decode_start(saga_run.start.body, run=run)
-        context = SagaContext(self._variables, saga.name, body.context)
+        context = SagaContext(self.registry.context_variables, saga.name, body.context)
         try:
             context.check()
         except TransactionError as error:  # left to a process that can restore the variables
-            self.mark_blocked(saga_run.start.saga, run, len(entries), str(error))
+            self.blocked.mark(saga_run.start.saga, run, len(entries), str(error))
             return
-        if body.is_input and (valid := self.queue.validate(saga_run, entries)):
-            self.tasks.spawn(self.queue.record_validation(saga_run, entries, valid))
+        if body.is_input and (valid := self._inputs.validate(saga_run, entries)):
+            self.tasks.spawn(self._inputs.record_validation(saga_run, entries, valid))
             return
         context.warn_if_incomplete()
         driver = self.drivers[run] = SagaDriver(self, saga_run.start, saga, context, body)
-        self._has_new_driver.set()
+        self._poller.has_new_driver.set()
         if (record := self.watched.get(run)) is not None:
             record.inactivity = None
             record.block = None
@@ -282,171 +331,23 @@ class SagaEngine:
             if driver.machine.phase is SagaPhase.ENDED:
                 self.watched.forget(driver.run)  # a process that is not elected rarely scans
         if reason:
-            self.mark_blocked(driver.saga_id, driver.run, driver.machine.next_entry, reason)
+            self.blocked.mark(driver.saga_id, driver.run, driver.machine.next_entry, reason)
 
     def get_saga_id(self, run: RunId) -> str:
         """Return the id of a saga that runs in this process, or else its run."""
         return self.drivers[run].saga_id if run in self.drivers else run
-
-    def mark_blocked(
-        self, saga: str, run: RunId, entries: int, reason: str, *, is_temporary: bool = False
-    ) -> None:
-        """Skip the saga in this process until its journal grows; see `Block`."""
-        record = self.watched.watch(run)
-        block = Block(entries, reason, is_temporary)
-        if is_temporary and record.block == block:
-            return  # every scan retries it, and one warning is enough
-        record.block = block
-        if reason != PARKED_REASON:
-            self.ask_for_help()
-        message = "it cannot continue in this process: {why}"
-        log_saga(logging.WARNING, "left", saga, run, message, why=reason)
-
-    def ask_for_help(self) -> None:
-        """If elected, ask other processes to look for a saga whose key or code they may have."""
-        if self.is_elected():
-            self.scanner.job.note(RoundResult.FAILED)
-
-    def explain_blocked(self, run: RunId, entries: int) -> str:
-        """Return why the saga cannot continue here at this journal length, or an empty string."""
-        record = self.watched.get(run)
-        if record is None or record.block is None or record.block.entries != entries:
-            return ""
-        return record.block.reason
 
     def describe_local_run(self, run: RunId) -> SagaRun | None:
         """Return a run that this process drives, with the entries that it has seen; else None."""
         driver = self.drivers.get(run)
         return None if driver is None else SagaRun(driver._start, driver.machine.next_entry)
 
-    # Unloading and loading.
-
-    async def _unload_idle(self) -> None:
-        if self.clock.substitute is None:  # a test's clock skips only to timers in memory
-            idle = [driver for driver in self.drivers.values() if self._should_unload(driver)]
-            # As many at a time as the queue claims, or a burst would collect in memory.
-            await run_in_batches(self._unload, idle, MAX_BATCH)
-            waiters = (
-                (run, driver.find_backlog_due_time()) for run, driver in self.drivers.items()
-            )
-            excess = self.queue.backlogs.iter_excess((run, due) for run, due in waiters if due)
-            await run_in_batches(self._move_to_backlog, list(excess), MAX_BATCH)
-
-    def is_old_enough_to_unload(self, run: RunId) -> bool:
-        """Return whether any worker may have unloaded the run for being idle."""
-        return self.clock.now_ms() - id_time_ms(TransactionId(run)) > 1000 * UNLOAD_AFTER
-
-    def _should_unload(self, driver: SagaDriver) -> bool:
-        seconds = driver.measure_idle_time(asyncio.get_running_loop().time())
-        return (
-            seconds >= UNLOAD_AFTER + UNLOAD_AFTER_PER_ENTRY * driver.machine.next_entry
-            and driver.machine.idle_until_ms > self.clock.now_ms() + MIN_UNLOADED_MS
-            and driver.run not in self.outcomes.waiters
-            and not has_jobs(driver.run)  # another process would not wait for its threads
-            and not (driver.is_stopped or driver.is_busy(()))
-        )
-
-    async def _unload(self, driver: SagaDriver) -> None:
-        if not self._should_unload(driver):
-            return  # it got work while earlier batches were written
-        due_ms = choose_idle_due_time(driver.machine.journal_state, driver.machine.idle_until_ms)
-        await self.give_up(driver, due_ms)
-
-    async def _move_to_backlog(self, run: RunId) -> None:
-        driver = self.drivers.get(run)
-        if driver is not None and (due_ms := driver.find_backlog_due_time()):
-            await self.give_up(driver, due_ms)
-
-    async def give_up(self, driver: SagaDriver, due_ms: int) -> None:
-        """Unload a saga. The driver stays until that is recorded, since another entry may win."""
-        run = driver.run
-        number = driver.machine.next_entry
-        # Read before `drop` cancels the calls that wait for them.
-        children = driver.list_awaited_children()
-        # Between the entry and the due time, the saga looks abandoned to this process's scans.
-        self.watched.begin_owner_change(run)
-        try:
-            if await append_events(self.journal, run, number, (UNLOADED,), self.clock.now_ms):
-                driver.drop()
-                await self.child_waits.set_parent_due_time(run, number + 1, due_ms, children)
-                self.watched.forget(run)  # a whole backlog may pass through between two scans
-        finally:
-            self.watched.end_owner_change(run)
-
-    async def on_appended(self, saga: str, run: RunId, *, may_be_unloaded: bool = True) -> None:
-        """Act on an entry that a caller in this process has written, without waiting for a scan."""
-        if (driver := self.drivers.get(run)) is not None:
-            await driver.poll_journal()
-        elif may_be_unloaded and self.tasks.running:
-            self.tasks.spawn(self.takeovers.load(saga))
-
-    # Elections, polling and purging.
-
-    def is_elected(self) -> bool:
-        """Return whether this process finds work for all that have the same sagas."""
-        return bool(self.tasks.running) and self.scanner.job.update_offers()
-
-    def create_job(self, name: str) -> ElectedJob:
-        """Return a job that is the duty of the processes for which `is_elected` is true."""
-        return ElectedJob(self.transactions.duties, name, lambda: [self.name_duty("sagas")])
-
-    def name_duty(self, job: str) -> str:
-        """Return the duty of doing a job for the processes with the same sagas."""
-        definitions = [*self.registry.list_sagas(), *self.registry.list_steps()]
-        if definitions != self._definitions:
-            self._code = self._services.digest_code(definitions)
-            self._definitions = definitions
-        return f"{job}/{self._code}"
-
-    async def poll_drivers(self, drivers: Iterable[SagaDriver]) -> float:
-        """Let the drivers read their new entries. Return the seconds that it took to find them."""
-        expected = {driver.run: driver.machine.next_entry for driver in drivers}
-        started_at = self.transactions.loop.time()
-        changed = await self.journal.runs_with_entry(expected) if expected else ()
-        seconds = self.transactions.loop.time() - started_at
-        drivers = [self.drivers[run] for run in changed if run in self.drivers]
-        await asyncio.gather(*(driver.poll_journal() for driver in drivers))
-        return seconds
-
-    async def _wait_for_event_poll(self) -> None:
-        if not self.drivers:
-            self._has_new_driver.clear()
-            await self._has_new_driver.wait()
-        await asyncio.sleep(self._event_poll_delay)
-
-    async def _poll_events(self) -> None:
-        """Poll the journals of sagas that wait for events or retry, so that they react promptly."""
-        waiting = [driver for driver in self.drivers.values() if driver.expects_entries]
-        seconds = await self.poll_drivers(waiting)
-        self._event_poll_delay = next_poll_delay(seconds, EVENT_POLL_INTERVAL)
-
     def describe(self) -> SagaWorker:
         """Describe the sagas that this engine takes, for heartbeats."""
-        rejected = [
-            run
-            for run, record in self.watched.items()
-            if (record.block is not None and record.block.reason != PARKED_REASON)
-            or (record.inactivity is not None and record.inactivity.has_warned)
-        ]
+        rejected = self.blocked.list_rejected()
         missing = self.takeovers.missing_steps - self.registry.steps.keys()
         functions = list(self.registry.functions)
         has_codec = self.transactions.payloads.codec is not None
         return describe_worker(
-            self._services.names, functions, rejected, missing, has_codec=has_codec
+            self.registry.services.names, functions, rejected, missing, has_codec=has_codec
         )
-
-    async def _purge(self) -> None:
-        await self._space_monitor.check_if_due(self.transactions.log)
-        result = await self._purge_sagas(self.journal, build_tombstone)
-        self._lock_rounds_to_skip -= 1
-        if result.sagas and self._lock_rounds_to_skip < 0:
-            is_used = await release_ended_saga_locks(self.transactions.log)
-            self._lock_rounds_to_skip = 0 if is_used else IDLE_LOCK_ROUNDS
-        for name, reason in result.errors.items():
-            message = "{participant} still has barrier rows of purged sagas: {why}"
-            emit(logger, logging.WARNING, "rows-left", message, participant=name, why=reason)
-
-
-def _report_failed_purge(error: Exception, _failures: int) -> None:
-    message = "purging ended sagas failed and will be retried: {error}"
-    emit(logger, logging.WARNING, "not-forgotten", message, error=str(error))

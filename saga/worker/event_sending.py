@@ -14,11 +14,7 @@ from weakref import WeakKeyDictionary
 
 import msgspec
 
-from syncpoint.coordinator.errors import (
-    ConfigurationError,
-    NoSuchSaga,
-    TransactionError,
-)
+from syncpoint.coordinator.errors import ConfigurationError, NoSuchSaga, TransactionError
 from syncpoint.coordinator.log.journal import MAX_ENTRY_BYTES, Journal, SagaRun
 from syncpoint.coordinator.model import Outcome, RunId, SagaStart
 from syncpoint.coordinator.runtime.asyncio_compat import running_loop
@@ -31,7 +27,7 @@ from ..core.model import EventSent
 from ..core.state import SagaJournalState
 from ..django_connections import ensure_outside_atomic
 from ..journal import codec, envelopes, store
-from .event_delivery import DELIVERY_WAIT, Recipient, try_delivery
+from .event_delivery import DELIVERY_WAIT, Recipient
 from .steps.step_context import check_can_send
 
 if TYPE_CHECKING:
@@ -65,10 +61,12 @@ async def send(
         await _send_on_commit(engine, transaction, saga_id, service, sent)
         return
     run = await store.resolve_saga_id(engine.journal, saga_id, service)
-    await engine.held_deliveries.deliver_before([run.start.run])
+    await engine.deliveries.deliver_before([run.start.run])
     timeout = engine.transactions.settings.timeout
     await store.send_event(engine.journal, run.start.saga, sent, timeout, engine.clock.now_ms)
-    await engine.on_appended(run.start.saga, run.start.run, may_be_unloaded=bool(run.due_ms))
+    await engine.takeovers.on_appended(
+        run.start.saga, run.start.run, may_be_unloaded=bool(run.due_ms)
+    )
 
 
 async def _send_on_commit(
@@ -149,9 +147,9 @@ def _deliver_after_commit(engine: SagaEngine, transaction: RunningTransaction, r
     async def deliver_soon() -> None:
         _, recipients = _outboxes[transaction]
         is_late = not transaction.has_ended
-        await engine.held_deliveries.deliver_before(recipients)
-        if not await try_delivery(engine, run, lambda: transaction.has_ended) and is_late:
-            engine.held_deliveries.add(transaction.id_in_logs, run, recipients)
+        await engine.deliveries.deliver_before(recipients)
+        if not await engine.deliveries.try_delivery(run, lambda: transaction.has_ended) and is_late:
+            engine.deliveries.hold(transaction.id_in_logs, run, recipients)
 
     def wait(outcome: Outcome) -> Awaitable[None] | None:
         if outcome is not Outcome.COMMITTED:

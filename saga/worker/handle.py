@@ -182,7 +182,7 @@ class RunHandle:
                 await self._check_children(children)
             if driver is None and state.parked:  # the code of this process may continue it
                 await engine.takeovers.load(self._id)
-            reason = engine.explain_blocked(self._run, state.entries) if driver is None else ""
+            reason = engine.blocked.explain(self._run, state.entries) if driver is None else ""
             is_blocked = reason or (driver is None and self._runs_elsewhere and state.parked)
             blocked_seconds = blocked_seconds + backoff.delay if is_blocked else 0.0
             awaits_peer = has_seen_peers and blocked_seconds < HANDOVER_TIMEOUT
@@ -216,7 +216,7 @@ class RunHandle:
         if not state.parked or child.run in engine.drivers:
             return ""
         await engine.takeovers.load(child.saga)  # the code of this process may continue it
-        if self._runs_elsewhere or engine.explain_blocked(child.run, state.entries):
+        if self._runs_elsewhere or engine.blocked.explain(child.run, state.entries):
             return f"{child.saga} is parked, {_add_fixes(state.parked)}. {options}"
         return ""
 
@@ -259,7 +259,7 @@ class RunHandle:
             raise self._purged_error()
         if result.is_rejected:
             raise TransactionError(f"saga {self._id} {result.message}")
-        await engine.on_appended(self._id, self._run)
+        await engine.takeovers.on_appended(self._id, self._run)
 
     def _check_outside_start_transaction(self) -> None:
         if self._transaction is not None and active_transaction() is self._transaction:

@@ -6,10 +6,10 @@ import asyncio
 import logging
 from contextlib import suppress
 from contextvars import Context
-from typing import TYPE_CHECKING
 
+from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.errors import TransactionError
-from syncpoint.coordinator.log.journal import SagaRun
+from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.model import SagaStart
 from syncpoint.coordinator.runtime.commands import format_command
 
@@ -21,16 +21,17 @@ from ..journal.relatives import get_parent_link
 from ..journal.store import find_run
 from ..log_records import log_saga
 
-if TYPE_CHECKING:
-    from .engine import SagaEngine
-
 MAX_ANCESTORS = 100
 """Bounds the reads for sagas that each start their successor."""
 LOOKUP_TIMEOUT = 5.0
 
 
 def log_parked(
-    host: SagaEngine, start: SagaStart, step: StepState | None = None, reason: str = ""
+    transactions: TransactionEngine,
+    journal: Journal,
+    start: SagaStart,
+    step: StepState | None = None,
+    reason: str = "",
 ) -> None:
     """Log that a saga or its `step` was parked. The reason is omitted: it may quote user data.
 
@@ -58,7 +59,7 @@ def log_parked(
             with suppress(TransactionError, TimeoutError):
                 async with asyncio.timeout(LOOKUP_TIMEOUT):
                     for _ in range(MAX_ANCESTORS):
-                        run = await find_run(host.journal, link.saga)
+                        run = await find_run(journal, link.saga)
                         if not (run and run.start.run == link.run):  # purged, or its id reused
                             break
                         if (above := get_parent_link(run)) is None:
@@ -70,4 +71,4 @@ def log_parked(
     if (parent := get_parent_link(SagaRun(start))) is None:
         log_for(start.saga)
     else:  # not in a task of the driver, which stops when the whole saga is parked
-        Context().run(host.transactions.run_until_closed, log_with_root(parent))
+        Context().run(transactions.run_until_closed, log_with_root(parent))

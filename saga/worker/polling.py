@@ -7,6 +7,8 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
 SCAN_CONCURRENCY = 16
+MAX_BATCH = 200
+"""The sagas that a worker claims or unloads at a time."""
 POLL_DELAY_FACTOR = 10
 MAX_POLL_DELAY = 30.0
 

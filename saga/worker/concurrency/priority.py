@@ -15,10 +15,20 @@ from collections import Counter
 from itertools import count
 from typing import Generic, TypeVar
 
+SEARCH_DELAY = 1.0
+MAX_SEARCH_DELAY = 5.0
+MIN_SEARCH_DELAY_FACTOR = 20
+MAX_SEARCH_DELAY_FACTOR = 100
 MAX_PASSING = 32
 """The sagas with a head start that a worker claims out of order at a time."""
 
 _T = TypeVar("_T")
+
+
+def choose_search_delay(read_seconds: float) -> float:
+    """Return the delay after a search for head starts: a second, unless it is cheap or costly."""
+    delay = max(SEARCH_DELAY, read_seconds * MIN_SEARCH_DELAY_FACTOR)
+    return min(delay, read_seconds * MAX_SEARCH_DELAY_FACTOR, MAX_SEARCH_DELAY)
 
 
 class WaiterQueue(Generic[_T]):

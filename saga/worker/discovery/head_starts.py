@@ -4,76 +4,75 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from itertools import takewhile
-from typing import TYPE_CHECKING
 
-from syncpoint.coordinator.log.journal import SagaRun
+from syncpoint.coordinator.engine.engine import TransactionEngine
+from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.members.jobs import Pause
 from syncpoint.coordinator.runtime.scheduling import bind_clock
 
 from ...journal.store import WOKEN_AHEAD, advance_due_time, get_ahead_ms, iter_due_pages
-from ..concurrency.priority import MAX_PASSING
+from ..clock import WorkerClock
+from ..concurrency.priority import MAX_PASSING, choose_search_delay
+from ..election import WorkerElection
 from ..polling import run_in_batches
-
-if TYPE_CHECKING:
-    from ..engine import SagaEngine
+from .queue import WorkQueue
 
 ADVANCE_INTERVAL = 0.5
 ADVANCE_LAG_MS = 100
 """How far the search stays behind the clock, since a due time is chosen before it is written."""
-SEARCH_DELAY = 1.0
-MAX_SEARCH_DELAY = 5.0
-MIN_SEARCH_DELAY_FACTOR = 20
-MAX_SEARCH_DELAY_FACTOR = 100
-
-
-def choose_search_delay(read_seconds: float) -> float:
-    """Return the delay after a search for head starts: a second, unless it is cheap or costly."""
-    delay = max(SEARCH_DELAY, read_seconds * MIN_SEARCH_DELAY_FACTOR)
-    return min(delay, read_seconds * MAX_SEARCH_DELAY_FACTOR, MAX_SEARCH_DELAY)
 
 
 class HeadStartSearch:
     """Finds the due sagas with a head start that a poll of the queue would reach too late."""
 
-    def __init__(self, host: SagaEngine, functions: Collection[str]) -> None:
-        self._host = host
+    def __init__(
+        self,
+        transactions: TransactionEngine,
+        functions: Collection[str],
+        journal: Journal,
+        clock: WorkerClock,
+        election: WorkerElection,
+        queue: WorkQueue,
+    ) -> None:
+        self._engine = transactions
         self._functions = functions
+        self._journal = journal
+        self._clock = clock
+        self._queue = queue
         self._advanced_to_ms = WOKEN_AHEAD
         self._list_at = 0.0
-        self._job = host.create_job("saga-head-starts")
+        self._job = election.create_job("saga-head-starts")
 
     async def run(self) -> None:
         """Until cancelled, move sagas forward whose start time or timer came during a backlog."""
         await self._job.run(self._advance_due, lambda: Pause(ADVANCE_INTERVAL))
 
     async def _advance_due(self) -> None:
-        host = self._host
         # A member's first search reads the whole backlog, which is too much for a routine turn.
-        is_needed = self._job.is_holder or host.transactions.duties.is_help_needed
-        if not (host.queue.has_backlog and is_needed):
+        is_needed = self._job.is_holder or self._engine.duties.is_help_needed
+        if not (self._queue.has_backlog and is_needed):
             return
         first_ms = self._advanced_to_ms + 1
-        last_ms = host.clock.now_ms() - ADVANCE_LAG_MS
-        async for page in iter_due_pages(host.journal, first_ms, last_ms, self._functions):
+        last_ms = self._clock.now_ms() - ADVANCE_LAG_MS
+        async for page in iter_due_pages(self._journal, first_ms, last_ms, self._functions):
             await run_in_batches(self._advance, [*filter(get_ahead_ms, page)])
         self._advanced_to_ms = last_ms
 
     async def _advance(self, run: SagaRun) -> None:
         advanced_ms = advance_due_time(run, run.due_ms)
-        if advanced_ms < run.due_ms and self._host.queue.can_run(run):
-            await self._host.journal.set_due_time(run.start.run, run.entries, advanced_ms)
-            self._host.queue.on_due_time_set(advanced_ms)
+        if advanced_ms < run.due_ms and self._queue.can_run(run):
+            await self._journal.set_due_time(run.start.run, run.entries, advanced_ms)
+            self._queue.on_due_time_set(advanced_ms)
 
     async def list_first(self, room: int) -> list[SagaRun]:
         """Return those that only passed-on sagas and the backlogs of limits precede."""
-        host = self._host
-        clock = bind_clock(host.transactions.loop)
+        clock = bind_clock(self._engine.loop)
         began = clock()
         if began < self._list_at:
             return []
-        now_ms = host.clock.now_ms()
-        pages = iter_due_pages(host.journal, WOKEN_AHEAD, now_ms, self._functions, MAX_PASSING)
-        runnable = [*filter(host.queue.can_run, await anext(pages))]
+        now_ms = self._clock.now_ms()
+        pages = iter_due_pages(self._journal, WOKEN_AHEAD, now_ms, self._functions, MAX_PASSING)
+        runnable = [*filter(self._queue.can_run, await anext(pages))]
         found = [*takewhile(get_ahead_ms, runnable[:room])]
         if not found:
             self._list_at = clock() + choose_search_delay(clock() - began)

@@ -19,13 +19,14 @@ import math
 import secrets
 import zlib
 from itertools import chain, count
-from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import replace
 
+from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.errors import LogUnavailable, TransactionError
 from syncpoint.coordinator.log.base import BelowHorizon, LockNotHeld, Proposal, Recorded
+from syncpoint.coordinator.log.journal import Journal
 from syncpoint.coordinator.log.registers import RegisterSpace, RegisterValue, RegisterVersion
 from syncpoint.coordinator.members.jobs import ElectedJob, Pause, RoundResult
 from syncpoint.coordinator.model import Decision, RunId, Verdict, id_floor
@@ -46,10 +47,10 @@ from ...journal.schedules import (
 )
 from ...log_records import logger
 from ...registry import SagaRegistry, bind_schedule
+from ..clock import WorkerClock
+from ..election import WorkerElection
 from ..steps.step_keys import derive_id
-
-if TYPE_CHECKING:
-    from ..engine import SagaEngine
+from .takeovers import SagaTakeovers
 
 CHECK_INTERVAL = 1.0
 """Seconds between looks at the clock and the election, which need no I/O, and between retries."""
@@ -67,16 +68,28 @@ A later one cannot, because deadlines and the purge of barrier rows count from t
 class Scheduler:
     """Runs the schedules of one saga engine."""
 
-    def __init__(self, host: SagaEngine, registry: SagaRegistry, payloads: Payloads) -> None:
-        self._host = host
-        self._engine = host.transactions
+    def __init__(
+        self,
+        transactions: TransactionEngine,
+        registry: SagaRegistry,
+        payloads: Payloads,
+        journal: Journal,
+        clock: WorkerClock,
+        election: WorkerElection,
+        takeovers: SagaTakeovers,
+    ) -> None:
+        self._engine = transactions
         self._registry = registry
         self._payloads = payloads
-        self._registers = RegisterSpace(host.transactions.log, SPACE)
+        self._journal = journal
+        self._clock = clock
+        self._election = election
+        self._takeovers = takeovers
+        self._registers = RegisterSpace(transactions.log, SPACE)
         self._schedules: dict[str, LocalSchedule] = {}
-        self._seen = host.transactions.duties.changes
+        self._seen = transactions.duties.changes
         self._wake_ms = math.inf
-        self._job = ElectedJob(host.transactions.duties, "schedules", self._list_duties)
+        self._job = ElectedJob(transactions.duties, "schedules", self._list_duties)
         self._salt = ""
         self._ticked_ms = 0
         self._standby_since_ms = 0
@@ -94,25 +107,25 @@ class Scheduler:
         return bool(self._schedules)
 
     def _list_duties(self) -> list[str]:
-        schedules = self._collect(self._host.clock.now_ms())
+        schedules = self._collect(self._clock.now_ms())
         # The digest of the code misses an expression that comes from the environment.
         options = zlib.crc32(repr([local.saga.schedule for local in schedules]).encode())
-        return [self._host.name_duty(f"schedules-{options:x}")] if schedules else []
+        return [self._election.name_duty(f"schedules-{options:x}")] if schedules else []
 
     async def _run_round(self) -> None:
         # A test's clock calls `tick` itself.
-        self._wake_ms = await self.tick(starts=self._host.clock.substitute is None)
+        self._wake_ms = await self.tick(starts=self._clock.substitute is None)
 
     def _choose_pause(self) -> Pause:
         if not self._schedules:
             return Pause(CHECK_INTERVAL)
-        seconds = (self._wake_ms - self._host.clock.now_ms()) / 1000
+        seconds = (self._wake_ms - self._clock.now_ms()) / 1000
         return Pause(min(max(seconds, 0.001), CHECK_INTERVAL))
 
     async def tick(self, *, starts: bool = True) -> float:
         """Start the occurrences that are due, and return the time of the next tick."""
         async with self._ticking:
-            now_ms = self._host.clock.now_ms()
+            now_ms = self._clock.now_ms()
             duties = self._engine.duties
             schedules = self._collect(now_ms)
             if not schedules or self._task is None or self._task.done():
@@ -156,7 +169,7 @@ class Scheduler:
             local.failures += 1
             self._standby_since_ms = now_ms
             self._job.note(RoundResult.FAILED)
-            local.wake_ms = self._host.clock.now_ms() + int(CHECK_INTERVAL * 1000)
+            local.wake_ms = self._clock.now_ms() + int(CHECK_INTERVAL * 1000)
             level = retry_level(local.failures)
             message = "cannot run the schedule of {function} now: {error}"
             why = str(error) if isinstance(error, TransactionError) else describe_error_type(error)
@@ -276,7 +289,7 @@ class Scheduler:
 
     async def _is_running(self, record: ScheduleRecord) -> bool:
         sagas = filter(None, (record.last_saga, record.triggered))
-        runs = [await self._host.journal.find_saga(saga) for saga in sagas]
+        runs = [await self._journal.find_saga(saga) for saga in sagas]
         return any(run is not None and run.ended_ms is None for run in runs)
 
     async def _start_claimed(self, name: str, record: ScheduleRecord, value: RegisterValue) -> None:
@@ -287,8 +300,8 @@ class Scheduler:
             saga = format_occurrence_id(name, due_ms)
             transaction = engine.ids.generate()
             base = _derive_run_id(self._salt, saga, due_ms)
-            is_on_time = 0 <= self._host.clock.now_ms() - due_ms < ON_TIME_MS
-            run = base if is_on_time else self._host.clock.dated(RunId(transaction))
+            is_on_time = 0 <= self._clock.now_ms() - due_ms < ON_TIME_MS
+            run = base if is_on_time else self._clock.dated(RunId(transaction))
             start = record.build_start(saga, run, due_ms, base)
             starts = (envelopes.encode_start(self._payloads, start),)
             unchanged = (RegisterVersion(name, value.version, SPACE),)
@@ -299,7 +312,7 @@ class Scheduler:
             if isinstance(result, BelowHorizon):
                 raise LogUnavailable(f"the start of saga {saga} reached the log too late")
             if isinstance(result, Recorded):
-                await self._host.takeovers.load(saga)
+                await self._takeovers.load(saga)
         await write_record(engine.log, name, replace(record, claimed=()), value)
 
 

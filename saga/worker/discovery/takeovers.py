@@ -9,14 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
+from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.errors import LogUnavailable
-from syncpoint.coordinator.log.journal import SagaRun
+from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.members.duties import TURN_SPACING
 from syncpoint.coordinator.members.jobs import Pause, RoundResult
 from syncpoint.coordinator.model import RunId
@@ -36,15 +37,18 @@ from ...journal.store import (
 from ...journal.workers import suggest_declarations
 from ...log_records import log_saga
 from ...registry import SagaRegistry
-from ..driver import PARKED_REASON
+from ..clock import WorkerClock
+from ..driver import PARKED_REASON, SagaDriver
+from ..election import WorkerElection
 from ..ownership import Crashes, explain_newer_step, find_crashes, find_owner
 from ..park_logging import log_parked
 from ..polling import EVENT_POLL_INTERVAL, run_in_batches
+from ..tasks import WorkerTasks
+from .blocks import BlockedSagas
+from .fitness import WorkerFitness
+from .queue import WorkQueue
 from .takeover_rules import Takeover, are_from_senders, decide_takeover
-from .watch_list import Block
-
-if TYPE_CHECKING:
-    from ..engine import SagaEngine
+from .watch_list import Block, WatchList
 
 CLOSE_NOTE_TIMEOUT = 3.0
 """Seconds for noting a clean shutdown in the journals of sagas that were taken over."""
@@ -69,10 +73,19 @@ _suspects: WeakKeyDictionary[object, dict[RunId, _Suspect]] = WeakKeyDictionary(
 class ParkedTimers:
     """Enqueues the sagas with a parked step whose timer is nearly due."""
 
-    def __init__(self, host: SagaEngine, functions: Collection[str]) -> None:
-        self._host = host
+    def __init__(
+        self,
+        functions: Collection[str],
+        journal: Journal,
+        clock: WorkerClock,
+        election: WorkerElection,
+        queue: WorkQueue,
+    ) -> None:
         self._functions = functions
-        self._job = host.create_job("saga-parked-timers")
+        self._journal = journal
+        self._clock = clock
+        self._queue = queue
+        self._job = election.create_job("saga-parked-timers")
         self._has_succeeded = False
 
     async def run(self) -> None:
@@ -85,26 +98,47 @@ class ParkedTimers:
         return Pause(WAKE_PARKED_INTERVAL if can_rest else TURN_SPACING)
 
     async def _enqueue_due(self) -> None:
-        host = self._host
         self._has_succeeded = False
-        now_ms = host.clock.now_ms()
+        now_ms = self._clock.now_ms()
         due_range = PARKED_DUE_TIMES.start, PARKED_DUE_TIMES.start + now_ms + WAKE_PARKED_AHEAD_MS
-        async for page in iter_due_pages(host.journal, *due_range, self._functions):
-            await run_in_batches(partial(host.queue.put, due_ms=now_ms), page)
+        async for page in iter_due_pages(self._journal, *due_range, self._functions):
+            await run_in_batches(partial(self._queue.put, due_ms=now_ms), page)
         self._has_succeeded = True
 
 
 class SagaTakeovers:
     """Takes over sagas for one engine."""
 
-    def __init__(self, host: SagaEngine, registry: SagaRegistry) -> None:
-        self._host = host
+    def __init__(
+        self,
+        transactions: TransactionEngine,
+        registry: SagaRegistry,
+        journal: Journal,
+        clock: WorkerClock,
+        tasks: WorkerTasks,
+        election: WorkerElection,
+        drivers: Mapping[RunId, SagaDriver],
+        watched: WatchList,
+        blocked: BlockedSagas,
+        fitness: WorkerFitness,
+        queue: WorkQueue,
+        drive: Callable[[SagaRun, list[JournalEntry]], None],
+    ) -> None:
+        self._engine = transactions
         self._registry = registry
+        self._journal = journal
+        self._clock = clock
+        self._tasks = tasks
+        self._election = election
+        self._drivers = drivers
+        self._watched = watched
+        self._blocked = blocked
+        self._fitness = fitness
+        self._queue = queue
+        self._drive = drive
         self.missing_steps: set[str] = set()
         """The recorded steps for whose lack this process has left a saga."""
-        self._engine = host.transactions
-        self._watched = host.watched
-        self._suspects = _suspects.setdefault(host.transactions, {})
+        self._suspects = _suspects.setdefault(transactions, {})
 
     def take_over(
         self,
@@ -121,33 +155,33 @@ class SagaTakeovers:
         run = saga_run.start.run
         if self._is_blocked(saga_run, entries, state):
             return
-        if may_share and not self._host.is_elected():
-            self._host.scanner.job.note(RoundResult.PROGRESS)
-        if due_ms := self._host.queue.find_due_ms(saga_run, entries):
-            self._host.tasks.spawn(self._host.queue.put(saga_run, due_ms))
+        if may_share and not self._election.is_elected():
+            self._election.scan_job.note(RoundResult.PROGRESS)
+        if due_ms := self._queue.find_due_ms(saga_run, entries):
+            self._tasks.spawn(self._queue.put(saga_run, due_ms))
             return
         decision = decide_takeover(
             entries,
             state,
             member=self._engine.member,
-            alive=self._host.scanner.alive,
-            now_ms=self._host.clock.now_ms(),
+            alive=self._watched.alive,
+            now_ms=self._clock.now_ms(),
             prefers_queue=self._prefers_queue(saga_run, entries, may_share=may_share),
         )
         match decision:
             case Takeover.PASS_ON:
-                self._host.tasks.spawn(self._host.queue.put(saga_run, PASSED_ON))
+                self._tasks.spawn(self._queue.put(saga_run, PASSED_ON))
             case Takeover.DRIVE:
-                self._host.drive(saga_run, entries)
+                self._drive(saga_run, entries)
             case Takeover.NOTE_AND_DRIVE:
                 # Before the task runs, so that the rest of this batch counts the room it takes.
                 self._watched.begin_owner_change(run)
-                self._host.tasks.spawn(self._note_and_drive(saga_run, entries, "started"))
+                self._tasks.spawn(self._note_and_drive(saga_run, entries, "started"))
             case Takeover.TRIAL:
                 self._add_suspect(saga_run, entries)
             case Takeover.PARK:
-                reason = find_crashes(entries, self._host.scanner.alive).explain_parking(state)
-                self._host.tasks.spawn(self._park(saga_run, state, reason))
+                reason = find_crashes(entries, self._watched.alive).explain_parking(state)
+                self._tasks.spawn(self._park(saga_run, state, reason))
 
     def is_pending(self, run: RunId) -> bool:
         """Return whether this process is taking or unloading the saga, or holds it for a trial."""
@@ -160,29 +194,28 @@ class SagaTakeovers:
         record = self._watched.get(run)
         if record is not None and record.should_retake:
             return False
-        if self._host.fitness.has_fitter_peer() or self._host.fitness.is_left_to_peer(saga_run):
+        if self._fitness.has_fitter_peer() or self._fitness.is_left_to_peer(saga_run):
             return True
         if may_share and self._should_share(run, entries):
             return True
-        return self._host.queue.count_room() <= self._watched.changing_owner
+        return self._queue.count_room() <= self._watched.changing_owner
 
     def _should_share(self, run: RunId, entries: list[JournalEntry]) -> bool:
         """Return whether a scan leaves a saga to the queue, which counts the room per batch."""
-        host = self._host
         bound = self._engine.settings.saga_concurrency
-        if len(host.drivers) >= bound:
+        if len(self._drivers) >= bound:
             return True
-        if not host.is_elected():
+        if not self._election.is_elected():
             return False  # the elected processes have left it, so a peer may be unable to run it
         record = self._watched.get(run)
         if record and record.inactivity and record.inactivity.was_takeover_interrupted:
             return False  # the next event would remove it from the queue again
         was_released = bool(entries) and not find_owner(entries).owner
-        load = (len(host.drivers) + self._watched.changing_owner + 1) / bound
+        load = (len(self._drivers) + self._watched.changing_owner + 1) / bound
         # Sagas that stay together would all become suspects if one of them crashes its process.
-        has_crashed = find_crashes(entries, host.scanner.alive).total > 0
+        has_crashed = find_crashes(entries, self._watched.alive).total > 0
         should_spread = was_released or has_crashed or load > MAX_UNSHARED_LOAD
-        return should_spread and not host.queue.ranks_first(run)
+        return should_spread and not self._queue.ranks_first(run)
 
     def _is_blocked(
         self, saga_run: SagaRun, entries: list[JournalEntry], state: SagaJournalState
@@ -200,34 +233,41 @@ class SagaTakeovers:
             self.missing_steps |= missing
             reason = f"this process has no step {', '.join(sorted(missing))}"
             reason += suggest_declarations(missing)
-            self._host.mark_blocked(saga_run.start.saga, saga_run.start.run, len(entries), reason)
+            self._blocked.mark(saga_run.start.saga, saga_run.start.run, len(entries), reason)
         elif reason := explain_newer_step(state, self._registry.find_step):
-            self._host.mark_blocked(saga_run.start.saga, saga_run.start.run, len(entries), reason)
+            self._blocked.mark(saga_run.start.saga, saga_run.start.run, len(entries), reason)
         else:
             return False
         return True
+
+    async def on_appended(self, saga: str, run: RunId, *, may_be_unloaded: bool = True) -> None:
+        """Act on an entry that a caller in this process has written, without waiting for a scan."""
+        if (driver := self._drivers.get(run)) is not None:
+            await driver.poll_journal()
+        elif may_be_unloaded and self._tasks.running:
+            self._tasks.spawn(self.load(saga))
 
     async def load(self, saga: str) -> None:
         """Continue a saga here if it has no owner and this process can."""
         if not self._registry.runs_sagas:
             return
         with suppress(LogUnavailable):  # the next scan finds it
-            if (saga_run := await self._host.journal.find_saga(saga)) is not None:
+            if (saga_run := await self._journal.find_saga(saga)) is not None:
                 await self._load(saga_run)
 
     async def _load(self, saga_run: SagaRun) -> None:
         run = saga_run.start.run
         saga = self._registry.find_saga(saga_run.start.definition)
-        if saga is None or saga_run.ended_ms or self._host.explain_blocked(run, saga_run.entries):
+        if saga is None or saga_run.ended_ms or self._blocked.explain(run, saga_run.entries):
             return
         with suppress(ValueError):  # scans report an unreadable journal
             service = read_start_record(saga_run.start).service
             if service and self._registry.services.explain_foreign(service, saga):
                 return
-            entries = await read_entries(self._host.journal, run)
+            entries = await read_entries(self._journal, run)
             # Checked after the read, during which a scan or the queue may have taken the saga.
-            is_taken = run in self._host.drivers or self.is_pending(run)
-            is_stopping = self._host.tasks.is_closing or self._engine.cluster.is_drained
+            is_taken = run in self._drivers or self.is_pending(run)
+            is_stopping = self._tasks.is_closing or self._engine.cluster.is_drained
             is_free = len(entries) == saga_run.entries and not find_owner(entries).owner
             state = SagaJournalState.from_entries(entries)
             # Only a scan knows which of the members with an open note have died.
@@ -239,9 +279,7 @@ class SagaTakeovers:
         """Replay the parked sagas that scans do not list, since this process may have the fix."""
         names = self._registry.functions.keys() - tried  # a module may be imported at any time
         if names and not self._engine.cluster.is_drained:
-            async for page in iter_due_pages(
-                self._host.journal, DUE_AT_DEPLOY, DUE_AT_DEPLOY, names
-            ):
+            async for page in iter_due_pages(self._journal, DUE_AT_DEPLOY, DUE_AT_DEPLOY, names):
                 await run_in_batches(self._load, page)
             tried.update(names)
 
@@ -254,10 +292,10 @@ class SagaTakeovers:
             return
         if self._is_blocked(saga_run, entries, state):
             return
-        if crashes.needs_note(state, self._engine.member, self._host.clock.now_ms()):
+        if crashes.needs_note(state, self._engine.member, self._clock.now_ms()):
             await self._note_and_drive(saga_run, entries, "started")
         else:
-            self._host.drive(saga_run, entries)
+            self._drive(saga_run, entries)
 
     def drop_suspects(self) -> None:
         """Forget the sagas that wait for a trial, because the coordinator stops."""
@@ -265,10 +303,10 @@ class SagaTakeovers:
 
     def _add_suspect(self, saga: SagaRun, entries: list[JournalEntry]) -> None:
         run = saga.start.run
-        crashes = find_crashes(entries, self._host.scanner.alive)
+        crashes = find_crashes(entries, self._watched.alive)
         if not self._suspects:  # otherwise the task is running, and ends with the last suspect
-            self._host.tasks.spawn(self._try_suspects())
-        self._suspects[run] = _Suspect(crashes, self._host, saga, entries)
+            self._tasks.spawn(self._try_suspects())
+        self._suspects[run] = _Suspect(crashes, self, saga, entries)
         text = "{crashes} processes died after taking it over, so it is resumed after a delay"
         log_saga(logging.WARNING, "suspect", saga.start.saga, run, text, crashes=crashes.total)
 
@@ -291,12 +329,12 @@ class SagaTakeovers:
         stage: TakeoverStage = "in group" if len(group) > 1 else "on trial"
 
         async def resume(run: RunId) -> None:
-            _, host, saga, entries = group[run]
+            _, takeovers, saga, entries = group[run]
             if not self._engine.cluster.is_drained:
-                await host.takeovers._note_and_drive(saga, entries, stage)
+                await takeovers._note_and_drive(saga, entries, stage)
 
         def is_running() -> bool:
-            drivers = (suspect.host.drivers.get(run) for run, suspect in group.items())
+            drivers = (suspect.takeovers._drivers.get(run) for run, suspect in group.items())
             return any(driver is not None and driver.is_busy(()) for driver in drivers)
 
         def seconds() -> float:
@@ -315,11 +353,9 @@ class SagaTakeovers:
         events = TakeoverNoted(self._engine.member, "closed"), SagaParked(reason)
         if state.parked or await self._append(saga.start.run, saga.entries, *events):
             if not state.parked:
-                log_parked(self._host, saga.start)
+                log_parked(self._engine, self._journal, saga.start)
             length = saga.entries + (not state.parked)
-            self._host.mark_blocked(
-                saga.start.saga, saga.start.run, length, f"it is parked, {reason}"
-            )
+            self._blocked.mark(saga.start.saga, saga.start.run, length, f"it is parked, {reason}")
 
     async def _note_and_drive(
         self, saga: SagaRun, entries: list[JournalEntry], stage: TakeoverStage
@@ -333,18 +369,16 @@ class SagaTakeovers:
         noted = await self._append_note(run, entries, note)
         self._watched.end_owner_change(run)
         if noted:
-            self._host.drive(saga, noted)
+            self._drive(saga, noted)
 
     async def _append_note(
         self, run: RunId, entries: list[JournalEntry], note: TakeoverNoted
     ) -> list[JournalEntry] | None:
         """Append a note after any newly sent events. Return the journal, or None if that fails."""
-        journal = self._host.journal
+        journal = self._journal
         with suppress(Exception):  # the next scan retries, and reports an outage
             for _ in range(NOTE_ATTEMPTS):
-                if await append_events(
-                    journal, run, len(entries), (note,), self._host.clock.now_ms
-                ):
+                if await append_events(journal, run, len(entries), (note,), self._clock.now_ms):
                     # The driver needs neither the token nor the time of this entry.
                     return [*entries, JournalEntry(WriterToken(""), 0, (note,))]
                 added = await read_entries(journal, run, len(entries))
@@ -364,26 +398,24 @@ class SagaTakeovers:
         """Note the new stage of this process's takeover, unless the saga has progressed since."""
         note = TakeoverNoted(self._engine.member, stage)
         with suppress(Exception):  # a lost note costs one crash or strike at most
-            entries = await read_entries(self._host.journal, run)
+            entries = await read_entries(self._journal, run)
             while note.member in find_crashes(entries, ()).members:
                 if await append_events(
-                    self._host.journal, run, len(entries), (note,), self._host.clock.now_ms
+                    self._journal, run, len(entries), (note,), self._clock.now_ms
                 ):
                     return
-                entries = await read_entries(self._host.journal, run)
+                entries = await read_entries(self._journal, run)
 
     async def _append(self, run: RunId, number: int, *events: SagaParked | TakeoverNoted) -> bool:
         with suppress(Exception):  # the next scan retries, and reports an outage
-            return await append_events(
-                self._host.journal, run, number, events, self._host.clock.now_ms
-            )
+            return await append_events(self._journal, run, number, events, self._clock.now_ms)
         return False
 
 
 class _Suspect(NamedTuple):
-    """A saga that waits for its trial, and the engine that has its code."""
+    """A saga that waits for its trial, and the takeovers of the engine that has its code."""
 
     crashes: Crashes
-    host: SagaEngine
+    takeovers: SagaTakeovers
     saga_run: SagaRun
     entries: list[JournalEntry]

@@ -26,6 +26,8 @@ class WatchList:
         self.get = self._records.get
         self.changing_owner = 0
         """The number of records with `is_changing_owner`, which every takeover reads."""
+        self.alive: set[MemberId] = set()
+        """The members that were live in the last scan, or have joined since."""
 
     def items(self) -> ItemsView[RunId, WatchedSaga]:
         """Return all runs with their records."""

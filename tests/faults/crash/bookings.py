@@ -127,7 +127,7 @@ class Bookings:
         engine = self._sagas._runtime.engine()
         await intervene(engine.journal, name, choose)
         run = await engine.journal.find_saga(name)
-        await engine.on_appended(name, run.start.run)
+        await engine.takeovers.on_appended(name, run.start.run)
         return run.ended_ms is not None
 
     def _resolve(self, name: str, state: SagaJournalState) -> InterventionResult:

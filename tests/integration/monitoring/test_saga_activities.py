@@ -62,7 +62,7 @@ async def run_command(journals, command):
 @pytest.fixture
 async def full_worker(server, journals, monkeypatch):
     # Otherwise the test's duration decides whether it overlaps the unloading of "event".
-    monkeypatch.setattr("syncpoint.saga.worker.engine.UNLOAD_AFTER", 3600)
+    monkeypatch.setattr("syncpoint.saga.worker.unloading.UNLOAD_AFTER", 3600)
     coordinator = Coordinator(f"sqlite:///{journals.log}", cluster="shop", settings=SETTINGS)
     sagas = Sagas(coordinator, service="shop")
     finished = asyncio.Event()

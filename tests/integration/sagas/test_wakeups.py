@@ -8,7 +8,7 @@ from math import inf
 from syncpoint import Coordinator, Sagas
 from syncpoint.coordinator.members.jobs import Pause
 from syncpoint.saga.worker.child_sagas import child_calls, entry_polls
-from syncpoint.saga.worker.discovery import queue
+from syncpoint.saga.worker.discovery import pacing
 from tests.support.listeners import send_every_wakeup, watch_listeners
 from tests.support.servers.postgres import new_database
 from tests.support.waiting import PATIENCE, until
@@ -45,6 +45,6 @@ async def test_remote_call_needs_no_poll_once_both_services_listen(postgres_serv
         may_end.set()
         await asyncio.wait_for(first, PATIENCE)
         pauses = []
-        monkeypatch.setattr(queue, "Pause", lambda *_: pauses.append(0) or Pause(3600))
+        monkeypatch.setattr(pacing, "Pause", lambda *_: pauses.append(0) or Pause(3600))
         await until(lambda: len(pauses) >= 2)
         await asyncio.wait_for(order(), PATIENCE)

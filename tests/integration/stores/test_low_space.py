@@ -10,7 +10,7 @@ from syncpoint import Coordinator, Sagas
 from syncpoint.coordinator.log import consul, open_log, zookeeper
 from syncpoint.coordinator.log.etcd import check
 from syncpoint.coordinator.log.kv import tombstones
-from syncpoint.saga.worker import engine
+from syncpoint.saga.worker import purging
 from tests.integration.conformance.journal_suite import create_finished_saga
 from tests.integration.conformance.journal_suite_commits import make_tombstone
 from tests.integration.conformance.log_suite import LogHarness
@@ -34,7 +34,7 @@ async def test_worker_warns_of_low_space(
 ):
     url = new_log_url(kind, request)
     monkeypatch.setattr(tombstones, "READ_AHEAD", 2)
-    monkeypatch.setattr(engine, "PURGE_INTERVAL", 0.05)
+    monkeypatch.setattr(purging, "PURGE_INTERVAL", 0.05)
     harness = LogHarness(lambda: open_log(url)[0])
     log = await harness.open()
     for number in range(IDS):

@@ -73,7 +73,7 @@ class World:
             loop = _Loop()
         with (
             patch("random.uniform", self.draw.uniform),
-            patch("syncpoint.saga.worker.engine.PURGE_INTERVAL", 1.0),
+            patch("syncpoint.saga.worker.purging.PURGE_INTERVAL", 1.0),
             asyncio.Runner(loop_factory=lambda: loop) as runner,
         ):
             expected = runner.run(self._main())

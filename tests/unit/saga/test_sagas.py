@@ -257,7 +257,7 @@ async def test_member_that_joins_during_scan_is_not_presumed_dead(
             return await read(*arguments, **options)
 
         monkeypatch.setattr(engine.journal, "runnable_sagas", join_first)
-        engine.scanner.alive = {MemberId("dead")}  # makes the first scan check the owners
+        engine.watched.alive = {MemberId("dead")}  # makes the first scan check the owners
         try:
             await engine.scanner._scan()
             assert not engine.drivers

@@ -192,12 +192,12 @@ class World:
             "syncpoint.coordinator.coordinator.open_log": self._open_log,
             # As under pytest: any other timer can change the order of simultaneous ones.
             "syncpoint.coordinator.engine.recovery.sweeps.MARKER_CHECK_SECONDS": 86_400.0,
-            "syncpoint.saga.worker.engine.PURGE_INTERVAL": 1.0 if "purge" in self.faults else 60.0,
+            "syncpoint.saga.worker.purging.PURGE_INTERVAL": 1.0 if "purge" in self.faults else 60.0,
             "syncpoint.saga.worker.discovery.scanner.SagaScanner._scan_order": _compute_scan_order,
         }
         if self.mode != "steps":
-            replacements["syncpoint.saga.worker.engine.UNLOAD_AFTER"] = 0.5
-            replacements["syncpoint.saga.worker.engine.UNLOAD_AFTER_PER_ENTRY"] = 0.0
+            replacements["syncpoint.saga.worker.unloading.UNLOAD_AFTER"] = 0.5
+            replacements["syncpoint.saga.worker.unloading.UNLOAD_AFTER_PER_ENTRY"] = 0.0
         with ExitStack() as stack:
             for target, replacement in replacements.items():
                 stack.enter_context(patch(target, replacement))

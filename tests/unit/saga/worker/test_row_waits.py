@@ -7,7 +7,7 @@ import base64
 import secrets
 from collections.abc import AsyncIterator
 from datetime import timedelta
-from unittest.mock import patch
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
@@ -15,8 +15,7 @@ from syncpoint import Coordinator, SagaCompensated, Sagas, Settings
 from syncpoint.saga.core.model import AttemptFailed, OwnerChanged
 from syncpoint.saga.journal import codec
 from syncpoint.saga.journal.store import read_entries
-from syncpoint.saga.worker import event_delivery
-from syncpoint.saga.worker.discovery import scanner
+from syncpoint.saga.worker.event_delivery import EventDeliveries
 from syncpoint.testing import Memory, MemoryStore
 from tests.support.marks import long
 from tests.support.virtual_time import virtual_clock
@@ -224,16 +223,18 @@ async def test_held_event_follows_its_rows_promptly_and_precedes_later_ones(
     async with shop.coordinator.transaction():
         await shop.stock.put("row", "new")
         await handle.send("item", "held")
-    deliver = event_delivery.deliver
+    deliver = EventDeliveries.deliver
     delays = [0.5]
+    idle_deliveries = Mock(deliver=AsyncMock(return_value=False))
 
     async def delay_first(*arguments, **options) -> bool:
         await asyncio.sleep(delays.pop() if delays else 0)
         return await deliver(*arguments, **options)
 
     with (
-        patch.object(event_delivery, "deliver", delay_first),
-        patch.object(scanner, "deliver", return_value=False),  # a scan may come at any time
+        patch.object(EventDeliveries, "deliver", delay_first),
+        # A scan may come at any time.
+        patch.object(shop.sagas._runtime.engine().scanner, "_deliveries", idle_deliveries),
     ):
         await shop.end_outage(0)
         await until(lambda: shop.stock.committed)

@@ -327,8 +327,8 @@ async def test_name_lookup_of_a_cancelled_call_delays_no_compensation(hotel, mon
 
 
 async def test_parked_saga_stays_loaded_while_its_thread_runs(hotel, monkeypatch):
-    monkeypatch.setattr("syncpoint.saga.worker.engine.UNLOAD_AFTER", 0)
-    monkeypatch.setattr("syncpoint.saga.worker.engine.UNLOAD_AFTER_PER_ENTRY", 0)
+    monkeypatch.setattr("syncpoint.saga.worker.unloading.UNLOAD_AFTER", 0)
+    monkeypatch.setattr("syncpoint.saga.worker.unloading.UNLOAD_AFTER_PER_ENTRY", 0)
     trip = hotel.define(None, timeout=TIMEOUT)
     async with hotel.coordinator:
         with pytest.raises(TransactionError, match="parked"):
@@ -336,6 +336,6 @@ async def test_parked_saga_stays_loaded_while_its_thread_runs(hotel, monkeypatch
         engine = hotel.sagas._runtime.engine()
         (driver,) = engine.drivers.values()
         await until(lambda: driver.machine.idle_until_ms and not driver.is_busy(()))
-        assert not engine._should_unload(driver)
+        assert not engine._unloader._should_unload(driver)
         hotel.proceed.set()
         await until(lambda: not engine.drivers)

@@ -176,7 +176,7 @@ async def test_workers_with_other_saga_code_stand_in_another_election() -> None:
     duties = []
     for shop in shops:
         async with shop.coordinator:
-            duties.append(shop.sagas._runtime.engine().name_duty("sagas"))
+            duties.append(shop.sagas._runtime.engine().election.name_duty("sagas"))
     assert duties[0] == duties[1] != duties[2]
 
 

@@ -78,7 +78,7 @@ async def test_worker_polls_as_rarely_after_an_idle_minute_as_before_any_work(
 
     order, _ = await open_service("orders")
     _, stock = await open_service("stock")
-    polls = record_calls(monkeypatch, stock.queue, "_poll")
+    polls = record_calls(monkeypatch, stock.claimer, "_choose")
     before = await count_polls()
     await order(False)
     assert 0 < await count_polls() <= before + 1

@@ -211,7 +211,7 @@ async def test_new_saga_passes_a_burst_that_is_still_in_the_queue(worker, monkey
         return await claim(runs)
 
     monkeypatch.setattr(journal, "claim_runs", claim_slowly)
-    monkeypatch.setattr("syncpoint.saga.worker.discovery.queue.MAX_KEY_WAITERS", KEY_WAITERS)
+    monkeypatch.setattr("syncpoint.saga.worker.discovery.claims.MAX_KEY_WAITERS", KEY_WAITERS)
     await worker.build_backlog(100)
     await finish([await worker.mail.enqueue("small", -1)], 2)
     assert len(worker.loads) < 100

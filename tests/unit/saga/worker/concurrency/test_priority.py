@@ -322,7 +322,7 @@ async def test_search_without_result_is_rarely_repeated(cluster, monkeypatch, se
     worker = await cluster.add()
     reads = slow_down_rewinds(worker, monkeypatch, seconds, store.WOKEN_AHEAD)
     for _ in range(90):
-        await worker.sagas._runtime.engine().queue.head_starts.list_first(1)
+        await worker.sagas._runtime.engine().claimer.head_starts.list_first(1)
         await asyncio.sleep(0.1)
     assert 0 < len(reads) <= most
 

@@ -105,7 +105,7 @@ async def test_dead_service_causes_at_most_one_warning(
     async with shop.coordinator:
         engine = shop.sagas._runtime.engine()
         calls = []
-        monkeypatch.setattr(engine, "ask_for_help", lambda: calls.append("help"))
+        monkeypatch.setattr(engine.blocked, "ask_for_help", lambda: calls.append("help"))
         for number in range(3):
             start = build_queued(number, function)
             await engine.journal.start_saga(start if is_queued else replace(start, due_ms=0))
@@ -168,7 +168,16 @@ async def test_reconciliation_is_left_only_to_a_worker_of_the_backlog():
 async def test_census_seldom_passes_over_a_slow_backlog(monkeypatch):
     shop = Shop()
     async with shop.coordinator:
-        census = SagaCensusJob(shop.sagas._runtime.engine(), ["counted"])
+        engine = shop.sagas._runtime.engine()
+        census = SagaCensusJob(
+            engine.transactions,
+            ["counted"],
+            engine.journal,
+            engine.clock,
+            engine.election,
+            engine.capacity,
+            engine.describe,
+        )
         log = shop.coordinator._require_engine().log
         list_runs = log.runnable_sagas
         passes = []

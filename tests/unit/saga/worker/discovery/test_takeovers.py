@@ -15,7 +15,7 @@ from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.model import MemberId
 from syncpoint.saga.core.model import OwnerChanged
 from syncpoint.saga.journal.store import append_events
-from syncpoint.saga.worker.discovery import queue, scanner, takeover_rules
+from syncpoint.saga.worker.discovery import claims, queue, scanner, takeover_rules
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
 
@@ -93,7 +93,8 @@ class Cluster(AsyncExitStack):
     def prefer_peers(self):
         """Rank every worker fourth, so that it claims a queued saga only after a few seconds."""
         self.monkeypatch.setattr(queue, "rank", lambda *_: 3)
-        self.monkeypatch.setattr(queue, "UNSHARED_SAGAS", 0)
+        self.monkeypatch.setattr(claims, "rank", lambda *_: 3)
+        self.monkeypatch.setattr(claims, "UNSHARED_SAGAS", 0)
 
     def run_before(self, worker, operation, action, times=1):
         """Run an action before a worker's next requests of one kind. Return an event for that."""
