@@ -43,7 +43,7 @@ LRA_TAG = "LRA"
 """Stored in the start record of an LRA in place of a saga's argument digest."""
 
 DELIVERY_FUNCTION = "syncpoint:send"
-"""The function name of a run that holds the events of a transaction; see `worker.outbox`."""
+"""The function name of a run that holds the events of a transaction; see `event_delivery`."""
 
 FORMAT_VERSION = 1
 MAX_START_VERSION = 3
@@ -93,7 +93,7 @@ class SagaStartRecord(msgspec.Struct, array_like=True, frozen=True):
     trace: dict[str, str] = {}
     """The headers of the trace that the saga's spans continue."""
     ahead_ms: int = 0
-    """The head start; see `worker.priority`."""
+    """The head start; see `worker.concurrency.priority`."""
     after: TransactionId | None = None
     """The commit that started it and left a branch prepared."""
 
