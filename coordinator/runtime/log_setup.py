@@ -45,6 +45,7 @@ from itertools import groupby
 from string import Formatter
 from typing import Any, Literal
 
+from ..errors import get_stored_name
 from ..model import Branch, TransactionId, Xid
 from ..passwords import limit_message, mask_passwords
 from ..sanitize import dump_safe_json, escape_text, get_error_message
@@ -233,9 +234,10 @@ def find_sqlstate(error: BaseException) -> str:
 
 
 def describe_error_type(error: BaseException) -> str:
-    """Return the exception's class name and any SQLSTATE in its chain, but never its text."""
+    """Return the exception's stored name and any SQLSTATE in its chain, but never its text."""
+    name = get_stored_name(type(error))
     state = find_sqlstate(error)
-    return f"{type(error).__name__} (SQLSTATE {state})" if state else type(error).__name__
+    return f"{name} (SQLSTATE {state})" if state else name
 
 
 def format_traceback_locations(error: BaseException) -> str:

@@ -28,6 +28,7 @@ from syncpoint.coordinator.errors import (
     ProtocolError,
     StepFailed,
     TransactionError,
+    get_stored_name,
 )
 from syncpoint.coordinator.runtime import asyncio_compat
 from syncpoint.coordinator.runtime.log_setup import format_user_locations
@@ -291,7 +292,7 @@ class FunctionRunner(DeterministicLoop):
         """Classify the exception that ended the function, and capture its traceback."""
         self._responses.report_unrecorded(explain_type_error(unwrap_group(error)))
         place = format_user_locations(error, self._saga.function.__module__ or "")
-        fields = {"error": type(error).__name__, "place": place}
+        fields = {"error": get_stored_name(type(error)), "place": place}
         message = "its function raised {error} at {place}"
         log_saga(logging.INFO, "raised", self.saga_id, self._run_id, message, **fields)
         self.traceback = capture_traceback(error, *self._responses.seen_values, with_message=True)
@@ -562,7 +563,7 @@ class _EventFuture(asyncio.Future[EventDelivered]):
 def to_step_failure(error: BaseException) -> StepFailure:
     """Convert an undeclared exception to its journal form."""
     error = unwrap_group(error)
-    return StepFailure(type(error).__name__, format_stored_message(error))
+    return StepFailure(get_stored_name(type(error)), format_stored_message(error))
 
 
 def to_cause(
@@ -576,9 +577,8 @@ def to_cause(
     error = unwrap_group(error)
     if isinstance(error, StepFailed):
         return CompensationCause(error.error, error.message)
+    name, message = get_stored_name(type(error)), format_stored_message(error)
     for step, declared in declaring:
         if isinstance(error, declared.classes):
-            return CompensationCause(
-                type(error).__name__, format_stored_message(error), step, declared.encode(error)
-            )
-    return CompensationCause(type(error).__name__, format_stored_message(error))
+            return CompensationCause(name, message, step, declared.encode(error))
+    return CompensationCause(name, message)

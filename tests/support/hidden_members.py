@@ -8,7 +8,6 @@ from functools import cache
 from pathlib import Path
 
 from docgen.api import INTERNAL
-from syncpoint.coordinator.runtime.former_names import FORMER_NAMES
 
 
 def list_hidden_members(cls: type) -> set[str]:
@@ -23,7 +22,6 @@ def list_runtime_aliases(cls: type) -> set[str]:
         if base.__module__.startswith("syncpoint") and inspect.getmodule(base) is not None:
             scanned = _scan_file(inspect.getfile(base))
             names.update(name for owner, name in scanned if owner == base.__name__)
-            names.update(FORMER_NAMES.get(base.__name__, ()))
     return {name for name in names if not name.startswith("_")}
 
 

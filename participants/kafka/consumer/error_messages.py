@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from hashlib import blake2s
 
+from syncpoint.coordinator.errors import STORED_NAMES
+
 from .masking import MAX_TRACEBACK_CHARACTERS
 
 _CHAIN = re.compile(
@@ -37,13 +39,17 @@ def extract_message(error_type: str, traceback: str) -> str:
         blocks += _CHAIN.split(traceback[middle + len(_OMISSION) :])
     for block in reversed(blocks):
         for header in _HEADER.finditer(block):
-            if header[1].rpartition(".")[2] == name:
+            if _to_stored_name(header[1]) == name:
                 return _remove_own_notes(block[header.end() :])
         for header in _GROUP_HEADER.finditer(block):
-            if header[1].rpartition(".")[2] == name:
+            if _to_stored_name(header[1]) == name:
                 return _describe_group(block[header.end() :])
     members = _GROUP_DIVIDER.split(blocks[-1])[1:]
     return "\n".join(filter(None, map(_describe_member, members)))
+
+
+def _to_stored_name(qualified: str) -> str:
+    return STORED_NAMES.get(qualified) or qualified.rpartition(".")[2]
 
 
 def identify_error(error_type: str, message: str) -> str:

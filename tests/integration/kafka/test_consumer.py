@@ -13,7 +13,6 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
 import psycopg
 import pytest
@@ -57,21 +56,6 @@ async def test_consumer_resumes_at_failed_record(
     broker: Brokers, topic: str, billing: Billing
 ) -> None:
     await check_resumes_at_failed_record(broker.bootstrap_servers, topic, billing)
-
-
-async def test_consumer_calls_overrides_of_its_rebalance_methods(
-    broker: Brokers, topic: str, billing: Billing
-) -> None:
-    await publish(broker.bootstrap_servers, topic, notes(0, 1))
-    consumer = billing.consumer(topic)
-    with (
-        patch.object(consumer, "assigned", wraps=consumer.assigned) as assigned,
-        patch.object(consumer, "revoked", wraps=consumer.revoked) as revoked,
-    ):
-        async with running(consumer, billing.enter):
-            await until_entered(billing, bool)
-    assigned.assert_called()
-    revoked.assert_called()
 
 
 async def test_consumer_reads_topics_that_the_broker_compresses(

@@ -99,11 +99,11 @@ async def test_member_waits_for_other_client_without_joining(orders, service, ca
         async with run_other_client(orders, protocol) as other:
             await until(lambda: len(other.numbers) == 2)
             consumer = service.create_consumer()
-            consumer.assigned = lambda _, partitions: assignments.append(partitions)
+            consumer._on_assigned = lambda _, partitions: assignments.append(partitions)
             member = tasks.create_task(consumer.run(service.handle))
             await until(lambda: assignments or WAITING in caplog.text)
             assert not assignments
-            del consumer.assigned
+            del consumer._on_assigned
             await orders.produce([2, 3])
             await until(lambda: len(other.numbers) == 4)
             assert orders.read_positions() == {}

@@ -18,8 +18,6 @@ pytestmark = virtual_clock
 
 METHODS = ("abort", "admit", "after_end", "before_commit", "doom", "enlist", "run", "set_label")
 PROPERTIES = ("id", "id_in_logs", "is_over", "labels", "outcome")
-READ_ONLY = ("has_branches", "has_ended", "is_doomed", "locked_names", "why_late", *PROPERTIES)
-ASSIGNABLE = ("asked", "expired", "guarding", "hooks", "log_id", "outer", "token", "waits")
 
 
 @pytest.mark.parametrize(
@@ -32,30 +30,6 @@ def test_public_annotations_name_the_handle(function) -> None:
 
 def test_annotation_of_current_names_the_handle() -> None:
     assert get_type_hints(context.current)["return"] == GlobalTransaction | None
-
-
-async def test_released_properties_stay_read_only() -> None:
-    async with testing.coordinator() as coordinator, coordinator.transaction() as transaction:
-        for name in READ_ONLY:
-            with pytest.raises(AttributeError, match="no setter"):
-                setattr(transaction, name, getattr(transaction, name))
-
-
-async def test_released_attributes_stay_assignable() -> None:
-    async with testing.coordinator() as coordinator, coordinator.transaction() as transaction:
-        for name in ASSIGNABLE:
-            original, replacement = getattr(transaction, name), object()
-            setattr(transaction, name, replacement)
-            assert getattr(transaction, name) is replacement
-            setattr(transaction, name, original)
-
-
-async def test_released_lists_of_callbacks_are_run() -> None:
-    calls = []
-    async with testing.coordinator() as coordinator, coordinator.transaction() as transaction:
-        transaction.hooks.before_commit.append(lambda: calls.append("before"))
-        transaction.hooks.after_end.append(lambda _: calls.append("after"))
-    assert calls == ["before", "after"]
 
 
 @pytest.mark.parametrize("name", METHODS)

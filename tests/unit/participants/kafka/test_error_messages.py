@@ -8,7 +8,7 @@ import pydantic
 import pytest
 from aiokafka.structs import ConsumerRecord
 
-from syncpoint import TransactionAborted
+from syncpoint import IdempotencyKeyConflict, TransactionAborted
 from syncpoint.participants.kafka.consumer.error_messages import extract_message, identify_error
 from syncpoint.participants.kafka.consumer.failures import name_failure
 from syncpoint.participants.kafka.consumer.masking import RecordMasker
@@ -65,6 +65,7 @@ def chain(length, depth):
         (throw(json.JSONDecodeError("bad", "", 0)), "bad: line 1 column 1 (char 0)"),
         (throw(ValueError("outer"), throw(KeyError("inner"))), "outer"),
         (throw(TransactionAborted("rollback-only"), throw(KeyError("caught"))), "'caught'"),
+        (throw(IdempotencyKeyConflict("reused")), "reused"),  # its stored name differs
         (throw(SyntaxError("bad", ("rules.py", 1, 2, "x y"))), "bad"),
         (
             throw(ValueError("after a group"), ExceptionGroup("g", [ValueError("a")])),

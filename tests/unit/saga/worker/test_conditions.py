@@ -48,7 +48,7 @@ INTERNAL = {
     *("_Intercepted", "BranchRejected", "TimerMismatch", "MaskedTraceback"),
     *("StoreLockTimeout", "UnknownClass", "InvalidSignature", "_Retry"),
     *("NoSuchSchedule", "SagaIdTaken", "TriggeredMeanwhile", "_Changed"),
-    *("Crashed", "AnswerLost", "RetryLimitExceeded", "_EndOfTest"),
+    *("Crashed", "ResponseLost", "RetryLimitExceeded", "_EndOfTest"),
     *("ProposalUnstorable", "UnloadedAttribute", "TokenUnavailable", "DeadLetterGone"),
     *("UnrecordedCause", "DeadLetterSuperseded"),
 }
