@@ -61,7 +61,7 @@ class Registrar:
         key = await self._add_member(participant, identity)
         try:
             await self._log.register(key, identity, system_ms())
-        except ConfigurationError:  # an earlier release has given the key to its own resource
+        except ConfigurationError:  # a resource that the directory lacks has this key
             key = await self._add_member(participant, identity, has_conflict=True)
         if not self._service:
             with suppress(LogUnavailable):  # a warning must not prevent the start
@@ -135,7 +135,7 @@ class Registrar:
         registered = {each.name: each.identity for each in await self._log.resources()}
         holder = entry.get_or_add(registered.get(entry.name, own.identity))
         if holder is not own:
-            entry.assign_key(holder)  # an earlier release has registered it
+            entry.assign_key(holder)  # it was registered before the directory existed
         others = [resource for resource in entry.current if resource is not own]
         if others:
             alive = await self._members.alive()
@@ -198,7 +198,7 @@ class Registrar:
             if not own.key or (resource and self._service in resource.services):
                 needed = resource or other
             elif not resource and owner and owner == self._service and presumed is not own:
-                # Recovery would look for this branch of an earlier release in `own`, by service.
+                # Recovery would look for this branch of an unlisted member in `own`, by service.
                 needed = presumed
         if needed and not await _has_branch(participant, entry, own, unfinished):
             raise identity_conflict_error(entry.name, needed.identity, own.identity)

@@ -61,5 +61,5 @@ def test_idempotency_keys_of_0_1_0_are_honoured(
     assert call(present, *keys) == [*repeated, *done]
     assert call(present, *keys, "pay-new-bob", "book-new-bob") == [
         *repeated * 2,
-        *["AnotherRequest"] * 2,
+        *["IdempotencyKeyConflict"] * 2,
     ]

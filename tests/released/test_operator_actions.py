@@ -69,9 +69,9 @@ def test_action_of_release_is_carried_out(versions, action, calls, outcome, tmp_
 COMPENSATING_WORKER = """
 import asyncio, os
 from syncpoint import Coordinator, Sagas, TransactionError, Unknown
-from syncpoint.testing import QUICK
+from syncpoint.testing import FAST_SETTINGS
 
-coordinator = Coordinator("sqlite:///log.db", cluster="shop", settings=QUICK)
+coordinator = Coordinator("sqlite:///log.db", cluster="shop", settings=FAST_SETTINGS)
 sagas = Sagas(coordinator, service="shop")
 
 @sagas.step(transactional=True)

@@ -15,8 +15,7 @@ from decimal import Decimal
 from typing import Any
 from zoneinfo import ZoneInfo
 from pydantic import BaseModel
-from syncpoint import Coordinator, Sagas
-from syncpoint.testing import FAST_SETTINGS
+from syncpoint import Coordinator, Sagas, Settings
 
 class Change(BaseModel):
     email: str | None = None
@@ -29,7 +28,8 @@ class Visit:
 
 action, zoned = sys.argv[1:]
 visit = Visit(datetime(2027, 3, 18, 9, tzinfo=ZoneInfo("Europe/Lisbon")), {1, 2})
-coordinator = Coordinator("sqlite:///log.db", cluster="shop", settings=FAST_SETTINGS)
+settings = Settings(sweep_interval=0.05)
+coordinator = Coordinator("sqlite:///log.db", cluster="shop", settings=settings)
 sagas = Sagas(coordinator, service="shop")
 
 @sagas.step(harmless=True)
@@ -77,7 +77,7 @@ from datetime import datetime
 from zoneinfo import ZoneInfo
 from pydantic import BaseModel
 from syncpoint import Coordinator, Sagas
-from syncpoint.testing import QUICK
+from syncpoint.testing import FAST_SETTINGS
 
 class Change(BaseModel):
     email: str | None = None
@@ -89,7 +89,7 @@ class Visit:
 
 change = Change(email="a")
 visit = Visit(datetime(2027, 3, 18, 9, tzinfo=ZoneInfo("Europe/Lisbon")))
-coordinator = Coordinator("sqlite:///log.db", cluster="shop", settings=QUICK)
+coordinator = Coordinator("sqlite:///log.db", cluster="shop", settings=FAST_SETTINGS)
 sagas = Sagas(coordinator, service="shop")
 
 @sagas.step(harmless=True)

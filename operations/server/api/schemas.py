@@ -206,9 +206,9 @@ class MemberSummary(msgspec.Struct, frozen=True, kw_only=True):
     the sagas that it runs. `order` is the latest drain or resume order, and `version` changes with
     it. `clock_seconds` is how far its last heartbeat is ahead of this daemon's clock; a large
     negative value means a hung member, missed heartbeats or clock skew. `release` is its Syncpoint
-    release, or `0.2.0 or 0.3.0` if its heartbeat does not tell those apart.
+    release, or `0.3.0 or earlier` if its heartbeat names none.
 
-    `saga_slots` is its `saga_concurrency`, or 0 if it runs no sagas or a release before 0.5.0.
+    `saga_slots` is its `saga_concurrency`, or 0 if it runs no sagas.
     `saga_slots_used` can be higher, because sagas that are started directly do not wait for a slot.
     """
 

@@ -194,7 +194,7 @@ async def enqueue(batch: str) -> None:
 
 async def wait_until_unloaded(saga: str) -> None:
     async def has_due_time() -> bool:
-        run = await sagas.engine().journal.find_saga(saga)
+        run = await sagas._runtime.engine().journal.find_saga(saga)
         return run.due_ms > 0
 
     await wait_until(has_due_time)
