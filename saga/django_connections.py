@@ -95,7 +95,8 @@ def _reject_surrounding_writes() -> None:
     blocks = [
         block
         for connection in filter(_is_enlisted, list_connections())
-        for block in connection.syncpoint_hooks.blocks
+        # Under `requires_new`, the connection belongs to the first block's suspended transaction.
+        for block in connection.syncpoint_hooks.blocks[:1]
         if block.transaction is transaction
     ]
     if not any(block.has_joined for block in blocks):

@@ -218,6 +218,25 @@ class InTestCase(Common, TestCase):
 
 
 class Committing(Common, TransactionTestCase):
+    def test_start_under_requires_new_leaves_the_suspended_transaction_alone(self):
+        @coordinator.transactional(propagation="requires_new")
+        def start():
+            pay.enqueue()
+
+        @coordinator.transactional
+        def place(first):
+            first()
+            start()
+            User.objects.create(username="after")
+            raise KeyError
+
+        for first in (bool, User.objects.count, partial(User.objects.create, username="before")):
+            before = count()
+            with pytest.raises(KeyError):
+                place(first)
+            assert count() == before + 1
+            assert User.objects.count() == 1
+
     def test_callback_may_start_while_another_alias_is_in_a_block(self):
         before = count()
         for alias in self.databases:
