@@ -33,7 +33,7 @@ from ..journal.workers import describe_worker
 from ..registry import SagaRegistry
 from ..replay.context_variables import SagaContext
 from .census import SagaCensusJob
-from .child_sagas.child_calls import ChildWaits
+from .child_sagas.child_waits import ChildWaits
 from .clock import WorkerClock
 from .concurrency.backlog import LimitBacklogs
 from .concurrency.capacity import SagaCapacity

@@ -15,7 +15,7 @@ from syncpoint.coordinator.model import RunId, TransactionId, id_time_ms
 
 from ..core.model import UNLOADED
 from ..journal.store import append_events, choose_idle_due_time
-from .child_sagas.child_calls import ChildWaits
+from .child_sagas.child_waits import ChildWaits
 from .clock import WorkerClock
 from .concurrency.attempt_threads import has_jobs
 from .concurrency.backlog import LimitBacklogs

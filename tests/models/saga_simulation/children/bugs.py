@@ -16,7 +16,7 @@ from syncpoint.saga.definition.options import StepOptions
 from syncpoint.saga.replay import runner
 from syncpoint.saga.serialization.exceptions import DeclaredErrorCodec
 from syncpoint.saga.worker import handle, starter
-from syncpoint.saga.worker.child_sagas import child_calls, children
+from syncpoint.saga.worker.child_sagas import child_calls, child_waits, children
 from syncpoint.saga.worker.child_sagas.remote_calls import RemoteCallHistory
 from syncpoint.saga.worker.runtime import SagaRuntime
 from syncpoint.saga.worker.steps import failure_rules
@@ -101,7 +101,7 @@ REMOTE_BUGS = {
     Bug(
         "parent-is-not-woken",
         "a remote child wakes the parent that was unloaded while the child was queued",
-        ((child_calls, "is_called_child", lambda saga: False),),
+        ((child_waits, "is_called_child", lambda saga: False),),
         first_seed=11,
     ): "termination",
 }

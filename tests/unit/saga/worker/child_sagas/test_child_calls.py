@@ -22,7 +22,7 @@ from syncpoint.saga.core import marks
 from syncpoint.saga.journal.retention import build_tombstone
 from syncpoint.saga.journal.store import intervene, read_state
 from syncpoint.saga.worker import driver
-from syncpoint.saga.worker.child_sagas import child_calls
+from syncpoint.saga.worker.child_sagas import child_waits
 from syncpoint.testing import FAST_SETTINGS, saga_clock
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
@@ -220,7 +220,7 @@ async def test_long_wait_takes_no_memory_and_ends_with_the_child(open_shop):
     began = now()
     await second.sagas.send(*await second.find_children(), "go")
     assert await order.result() == ["parcel of cart"]
-    assert now() - began < child_calls.MIN_RECHECK_SECONDS / 10
+    assert now() - began < child_waits.MIN_RECHECK_SECONDS / 10
     state = await read_state(first.journal, await first.journal.find_saga("order"))
     assert not any(step.failure for step in state.steps.values()), "no step timeout applies"
 
@@ -229,7 +229,7 @@ async def test_long_wait_takes_no_memory_and_ends_with_the_child(open_shop):
 async def test_parent_continues_if_the_childs_process_does_not_load_it(
     open_shop, monkeypatch, has_old_release
 ):
-    monkeypatch.setattr(child_calls.ChildWaits, "on_ended", lambda *args: None)
+    monkeypatch.setattr(child_waits.ChildWaits, "on_ended", lambda *args: None)
     if has_old_release:
         monkeypatch.setattr(driver.SagaDriver, "_must_wake_parent", lambda *args: False)
     shop = await open_shop()
@@ -239,7 +239,7 @@ async def test_parent_continues_if_the_childs_process_does_not_load_it(
     began = now()
     await shop.sagas.send(*await shop.find_children(), "go")
     assert await order.result() == ["parcel of cart"]
-    assert (now() - began > child_calls.MIN_RECHECK_SECONDS / 2) == has_old_release
+    assert (now() - began > child_waits.MIN_RECHECK_SECONDS / 2) == has_old_release
 
 
 async def test_terminated_child_wakes_its_parent_which_fails_to_compensate(open_shop):
@@ -255,7 +255,7 @@ async def test_terminated_child_wakes_its_parent_which_fails_to_compensate(open_
 
 
 async def test_result_that_was_purged_unread_parks_the_parent(open_shop, monkeypatch):
-    monkeypatch.setattr(child_calls.ChildWaits, "on_ended", lambda *args: None)
+    monkeypatch.setattr(child_waits.ChildWaits, "on_ended", lambda *args: None)
     monkeypatch.setattr(driver.SagaDriver, "_must_wake_parent", lambda *args: False)
     shop = await open_shop()
     order = await shop.order.with_id("order").start(["cart"])
@@ -275,8 +275,8 @@ async def test_result_that_was_purged_unread_parks_the_parent(open_shop, monkeyp
 
 
 async def test_child_whose_id_has_expired_is_not_started_again(open_shop, monkeypatch):
-    monkeypatch.setattr(child_calls, "MIN_RECHECK_SECONDS", 30)
-    monkeypatch.setattr(child_calls.ChildWaits, "on_ended", lambda *args: None)
+    monkeypatch.setattr(child_waits, "MIN_RECHECK_SECONDS", 30)
+    monkeypatch.setattr(child_waits.ChildWaits, "on_ended", lambda *args: None)
     monkeypatch.setattr(driver.SagaDriver, "_must_wake_parent", lambda *args: False)
     shop = await open_shop(saga_retention=20.0, saga_id_retention=20.0)
     order = await shop.order.with_id("order").start(["cart"])

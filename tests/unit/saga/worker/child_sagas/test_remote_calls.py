@@ -26,7 +26,7 @@ from syncpoint import (
 )
 from syncpoint._operations.admin.interventions import Intervention, apply_intervention
 from syncpoint.coordinator import tracing
-from syncpoint.saga.worker.child_sagas import child_calls
+from syncpoint.saga.worker.child_sagas import child_waits
 from syncpoint.testing import FAST_SETTINGS
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
@@ -286,7 +286,7 @@ async def test_pivot_outlasts_the_parents_deadline(deploy):
 
 
 async def test_parent_stays_unloaded_until_the_service_returns(deploy, monkeypatch):
-    monkeypatch.setattr(child_calls, "MIN_RECHECK_SECONDS", 10)
+    monkeypatch.setattr(child_waits, "MIN_RECHECK_SECONDS", 10)
     orders = await deploy(Orders)
     handle = await orders.order.enqueue("chair")
     await orders.until_unloaded()
@@ -334,7 +334,7 @@ async def test_child_that_runs_while_its_parent_is_being_unloaded_wakes_it(deplo
     handle = await orders.order.start("chair")
     monkeypatch.setattr(journal, "set_due_time", mark_late)
     await until(lambda: claimed)  # a saga that a caller waits for stays loaded
-    async with asyncio.timeout(child_calls.MIN_RECHECK_SECONDS / 2):
+    async with asyncio.timeout(child_waits.MIN_RECHECK_SECONDS / 2):
         await handle.result()
 
 
