@@ -22,7 +22,7 @@ from syncpoint.saga.replay_check import ReplayReport, check_unfinished
 from syncpoint.saga.serialization.signature import UserFunction, get_definition
 from syncpoint.saga.worker.child_sagas.child_calls import ChildCall
 from syncpoint.saga.worker.starter import SagaStarter
-from syncpoint.saga.worker.steps.step_context import NULL_RESULT, current_coordinator, current_step
+from syncpoint.saga.worker.steps.step_context import current_coordinator, current_step
 
 from ..coordinator import Coordinator
 from ..errors import ConfigurationError
@@ -211,7 +211,7 @@ def _complete(target: UserFunction, result: Any) -> Any:
     context = current_step()
     if context is not None and context.open_barrier is not None and not context.has_entered_barrier:
         codec = context.result
-        context.barrier_result = NULL_RESULT if codec is None else codec.encode(result)
+        context.finish_barrier(None if codec is None else codec.encode(result))
     return result
 
 

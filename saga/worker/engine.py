@@ -8,7 +8,7 @@ follows a saga through them.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -23,12 +23,12 @@ from syncpoint.coordinator.runtime.scheduling import (
     wait_with_timeout,
 )
 
-from ..core.model import JournalEntry
+from ..core.model import JournalEntry, SagaFinished
 from ..core.protocol import SagaPhase
 from ..definition.saga import SagaDefinition
 from ..journal import codec
 from ..journal.envelopes import with_payload_codec
-from ..journal.starts import get_arguments, unconfirmed_start_error, write_start
+from ..journal.starts import unconfirmed_start_error, write_start
 from ..journal.workers import describe_worker
 from ..registry import SagaRegistry
 from ..replay.context_variables import SagaContext
@@ -90,11 +90,22 @@ class SagaEngine:
         self.capacity = capacity = SagaCapacity(
             transactions.settings.saga_concurrency, pacer.on_room, self._get_function_name
         )
-        self.threads = SagaThreadPool(transactions.settings.saga_threads)
-        self.executor = StepExecutor(self, coordinator, registry, clock)
-        self.child_waits = ChildWaits(self)
-        self.row_waits = RowWaits(self)
-        self.saga_overloads = SagaOverloads()
+        self.threads = threads = SagaThreadPool(transactions.settings.saga_threads)
+        self.row_waits = row_waits = RowWaits(transactions)
+        self.saga_overloads = SagaOverloads(clock, lambda: self.queue.has_backlog)
+        self.executor = StepExecutor(
+            coordinator,
+            registry,
+            journal,
+            clock,
+            capacity=capacity,
+            threads=threads,
+            row_waits=row_waits,
+            on_wait_ended=lambda run: self.queue.on_wait_ended(run),
+        )
+        self.child_waits = ChildWaits(
+            transactions, journal, clock, tasks, drivers, lambda saga: self.takeovers.load(saga)
+        )
         self._poller = JournalPoller(journal, drivers)
         backlogs = LimitBacklogs()
         self._unloader = SagaUnloader(
@@ -255,9 +266,7 @@ class SagaEngine:
                 seconds -= clock() - max(queued_at, self._start_confirmed_at)
             if seconds <= 0:
                 raise unconfirmed_start_error(start, timeout)
-            driver = self.drivers[start.run] = SagaDriver(self, start, saga, context, body)
-            self._poller.has_new_driver.set()
-            started = driver.begin(start, body.arguments)
+            started = self._add_driver(start, saga, context, body, ()).begin()
 
             def give_up() -> None:
                 if not started.done():
@@ -299,13 +308,50 @@ class SagaEngine:
             self.tasks.spawn(self._inputs.record_validation(saga_run, entries, valid))
             return
         context.warn_if_incomplete()
-        driver = self.drivers[run] = SagaDriver(self, saga_run.start, saga, context, body)
-        self._poller.has_new_driver.set()
+        driver = self._add_driver(saga_run.start, saga, context, body, entries)
         if (record := self.watched.get(run)) is not None:
             record.inactivity = None
             record.block = None
             record.should_retake = False
-        driver.open(get_arguments(body, entries), entries)
+        may_pass = body.ahead_ms or run in self.queue.passing
+        if may_pass and not self.takeovers.is_pending(run):
+            self.capacity.try_acquire(run)  # a full worker may have claimed it
+        else:
+            self.capacity.take(run, is_direct=False)  # claimed with room for it, or on trial
+        driver.open(entries, self.fitness.find_released_steps(entries) if entries else frozenset())
+
+    def _add_driver(
+        self,
+        start: SagaStart,
+        saga: SagaDefinition,
+        context: SagaContext,
+        body: codec.SagaStartRecord,
+        entries: Sequence[JournalEntry],
+    ) -> SagaDriver:
+        driver = self.drivers[start.run] = SagaDriver(
+            start,
+            saga,
+            context,
+            body,
+            entries,
+            transactions=self.transactions,
+            registry=self.registry,
+            journal=self.journal,
+            clock=self.clock,
+            executor=self.executor,
+            threads=self.threads,
+            capacity=self.capacity,
+            overloads=self.saga_overloads,
+            child_waits=self.child_waits,
+            row_waits=self.row_waits,
+            outcomes=self.outcomes,
+            watched=self.watched,
+            drivers=self.drivers,
+            on_finished=self._on_saga_finished,
+            on_stopped=self._on_driver_stopped,
+        )
+        self._poller.has_new_driver.set()
+        return driver
 
     def _get_function_name(self, run: RunId) -> str:
         driver = self.drivers.get(run)
@@ -321,7 +367,11 @@ class SagaEngine:
             if saga_run is not None and not saga_run.entries:
                 self.drive(saga_run, [])
 
-    def on_driver_stopped(self, driver: SagaDriver, reason: str) -> None:
+    def _on_saga_finished(self, start: SagaStart, done: SagaFinished) -> None:
+        self.outcomes.on_saga_finished(start.run, done)
+        self.child_waits.on_ended(start, done)
+
+    def _on_driver_stopped(self, driver: SagaDriver, reason: str) -> None:
         """Remove a stopped driver. `reason` is set if the saga cannot continue here."""
         self.drivers.pop(driver.run, None)
         self.capacity.release(driver.run)
@@ -333,14 +383,10 @@ class SagaEngine:
         if reason:
             self.blocked.mark(driver.saga_id, driver.run, driver.machine.next_entry, reason)
 
-    def get_saga_id(self, run: RunId) -> str:
-        """Return the id of a saga that runs in this process, or else its run."""
-        return self.drivers[run].saga_id if run in self.drivers else run
-
     def describe_local_run(self, run: RunId) -> SagaRun | None:
         """Return a run that this process drives, with the entries that it has seen; else None."""
         driver = self.drivers.get(run)
-        return None if driver is None else SagaRun(driver._start, driver.machine.next_entry)
+        return None if driver is None else SagaRun(driver.start, driver.machine.next_entry)
 
     def describe(self) -> SagaWorker:
         """Describe the sagas that this engine takes, for heartbeats."""

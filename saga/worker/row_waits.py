@@ -10,16 +10,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
-from syncpoint.coordinator.errors import CoordinatorClosed
+from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.model import TransactionId
 
 from ..core.events import CallStep, FenceStep, RowsAwaited
-
-if TYPE_CHECKING:
-    from .driver import SagaDriver
-    from .engine import SagaEngine
 
 HOLD_SECONDS = 0.5
 """How long a waiting saga keeps its capacity slot, so that a healthy worker claims no excess."""
@@ -37,30 +32,31 @@ class RowWaits:
         committing: The calls in a slow commit, which need no capacity either; see `CommitWatch`.
     """
 
-    def __init__(self, host: SagaEngine) -> None:
+    def __init__(self, transactions: TransactionEngine) -> None:
         self.tasks: set[asyncio.Future[None] | None] = set()
         self.committing: set[asyncio.Future[None] | None] = set()
-        self._visibility = host.transactions.visibility
+        self._visibility = transactions.visibility
 
-    async def wait(self, driver: SagaDriver, transaction: TransactionId) -> None:
-        """Wait without a time limit, in a task of `driver`."""
+    async def wait(self, transaction: TransactionId, on_long_wait: Callable[[], None]) -> None:
+        """Wait without a time limit, in a task of a driver. Raises `CoordinatorClosed`."""
         task = asyncio.current_task()
         try:
             # In an outage, each of many waiters would otherwise hold a slot in turn.
             if await self._visibility.wait([transaction], 0 if self.tasks else HOLD_SECONDS):
                 self.tasks.add(task)
-                driver.update_idle()
+                on_long_wait()
                 await self._visibility.wait([transaction])
-        except CoordinatorClosed:
-            driver.drop()
-            raise asyncio.CancelledError from None
         finally:
             self.tasks.discard(task)
 
-    async def wait_for_operation(
-        self, driver: SagaDriver, action: CallStep | FenceStep, transaction: TransactionId
-    ) -> None:
-        """Wait for the rows of a step or compensation, and record the wait if it lasts."""
+    @contextmanager
+    def recording(
+        self,
+        action: CallStep | FenceStep,
+        transaction: TransactionId,
+        post: Callable[[RowsAwaited], None],
+    ) -> Iterator[None]:
+        """Record the block's wait for the rows of a step or compensation, if it lasts."""
         step = action.started.step
         description = ""
         task = asyncio.current_task()
@@ -71,12 +67,12 @@ class RowWaits:
             if task.cancelling():  # the operation may have ended
                 return
             description = self._visibility.describe(transaction)
-            driver.post(RowsAwaited(step, action.operation, description))
+            post(RowsAwaited(step, action.operation, description))
 
         with noting(note, NOTE_AFTER_SECONDS, NOTE_INTERVAL):
-            await self.wait(driver, transaction)
+            yield
         if description:
-            driver.post(RowsAwaited(step, action.operation, description, has_ended=True))
+            post(RowsAwaited(step, action.operation, description, has_ended=True))
 
 
 @contextmanager

@@ -182,7 +182,7 @@ class SagaStarter:
             else:
                 await history.add_call_with_key(key, saga_id)
         except ConfigurationError as error:
-            step.parking_error = error
+            step.park(error)
             raise
         return saga_id
 

@@ -18,41 +18,40 @@ from ..core.events import CallStep, RowsAwaited
 from ..core.model import THREAD_WAIT
 from ..log_records import log_saga
 from .concurrency.attempt_threads import find_job
-from .row_waits import NOTE_AFTER_SECONDS, NOTE_INTERVAL, noting
+from .row_waits import NOTE_AFTER_SECONDS, NOTE_INTERVAL, RowWaits, noting
 
 if TYPE_CHECKING:
     from .driver import SagaDriver
-    from .engine import SagaEngine
 
 
 async def wait_for_threads(
-    host: SagaEngine, driver: SagaDriver, call: CallStep, note: Callable[[], None]
+    row_waits: RowWaits, driver: SagaDriver, call: CallStep, note: Callable[[], None]
 ) -> None:
     """Wait in the task of `call` until its step has no thread. `note` records a long wait."""
     task = asyncio.current_task()
     assert task is not None
-    host.row_waits.tasks.add(task)
+    row_waits.tasks.add(task)
     try:
         driver.update_idle()
         with noting(partial(_report, driver, call, task, note), NOTE_AFTER_SECONDS, NOTE_INTERVAL):
             while (job := find_job(driver.run, call.started.step)) is not None:
                 await _wait_for_job(job)
     finally:
-        host.row_waits.tasks.discard(task)
+        row_waits.tasks.discard(task)
 
 
 def watch_stopped_call(
-    host: SagaEngine, driver: SagaDriver, call: CallStep, task: asyncio.Task[None]
+    row_waits: RowWaits, driver: SagaDriver, call: CallStep, task: asyncio.Task[None]
 ) -> None:
     """Report the wait for a synchronous call that is no longer wanted, until its task ends."""
 
     def note() -> None:
-        host.row_waits.tasks.add(task)
+        row_waits.tasks.add(task)
         record_wait(driver, call)
 
     report = partial(_report, driver, call, task, note)
     stack = ExitStack()
-    stack.callback(host.row_waits.tasks.discard, task)
+    stack.callback(row_waits.tasks.discard, task)
     stack.enter_context(noting(report, NOTE_AFTER_SECONDS, NOTE_INTERVAL))
     task.add_done_callback(lambda _: stack.close())
 

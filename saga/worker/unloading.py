@@ -96,7 +96,7 @@ class SagaUnloader:
         run = driver.run
         number = driver.machine.next_entry
         # Read before `drop` cancels the calls that wait for them.
-        children = driver.list_awaited_children()
+        children = driver.calls.list_awaited_children()
         # Between the entry and the due time, the saga looks abandoned to this process's scans.
         self._watched.begin_owner_change(run)
         try:

@@ -11,11 +11,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
-from syncpoint.coordinator.errors import (
-    CompensationFailed,
-    ConfigurationError,
-    SagaCompensated,
-)
+from syncpoint.coordinator.errors import CompensationFailed, ConfigurationError, SagaCompensated
 from syncpoint.coordinator.model import TransactionId, id_time_ms
 
 from ...core.model import (
@@ -117,7 +113,7 @@ class ChildCall(StepDefinition):
             digest = step.step.rpartition(":")[0].rpartition(":")[2]
             handle = await self._starter.start(self._saga, child, arguments, digest)
             local = engine.describe_local_run(cast(RunHandle, handle)._run)
-        run, done = await engine.child_waits.wait(parent, child, local)
+        run, done = await engine.child_waits.wait(child, parent.update_idle, local)
         if done.state is not SagaState.COMPLETED:
             self._handle_class(self._runtime, self._saga, child, child, run)._return_or_raise(done)
         return StepResult(self._get_result(child, done))
@@ -156,12 +152,13 @@ class ChildCall(StepDefinition):
         assert step is not None
         state = self._runtime.engine().drivers[step.run].machine.journal_state
         if effect := state.children.effects.get(step.step):
-            step.parking_error = ConfigurationError(
+            error = ConfigurationError(
                 f"{self._saga.display_name} has no compensation, but {effect}. Deploy a function "
                 f"with @{self._saga.function.__name__}.compensation, which may be empty, and "
                 "resume this saga"
             )
-            raise step.parking_error
+            step.park(error)
+            raise error
 
 
 class RemoteCall(ChildCall):

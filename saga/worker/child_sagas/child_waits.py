@@ -13,31 +13,23 @@ over.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Container, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 import msgspec
 
-from syncpoint.coordinator.errors import (
-    LogUnavailable,
-)
+from syncpoint.coordinator.engine.engine import TransactionEngine
+from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log.journal import INDEFINITELY, Journal, SagaRun
 from syncpoint.coordinator.model import RunId, SagaStart, TransactionId, id_time_ms
 
-from ...core.model import (
-    OperationKind,
-    SagaFinished,
-    StepId,
-)
+from ...core.model import OperationKind, SagaFinished, StepId
 from ...journal.retention import get_purged_outcome
 from ...journal.store import is_called_child, is_remote_child, read_entries, wake_parent
+from ..clock import WorkerClock
+from ..tasks import WorkerTasks
 from .end_wakeups import EndWakeups
 from .entry_polls import EntryPolls
-
-if TYPE_CHECKING:
-    from ..driver import SagaDriver
-    from ..engine import SagaEngine
 
 REREAD_INTERVAL = 60.0
 """Seconds after which a wait reads its child in any case, since a poll does not show a purge."""
@@ -74,34 +66,50 @@ class _Wait(msgspec.Struct):
 
 
 class ChildWaits:
-    """The calls of one engine that wait for a child. They keep neither saga in memory."""
+    """The calls of one worker that wait for a child. They keep neither saga in memory.
 
-    def __init__(self, engine: SagaEngine) -> None:
-        self._engine = engine
+    `driven` has the runs in this process, and `load` continues an unloaded saga here.
+    """
+
+    def __init__(
+        self,
+        transactions: TransactionEngine,
+        journal: Journal,
+        clock: WorkerClock,
+        tasks: WorkerTasks,
+        driven: Container[RunId],
+        load: Callable[[str], Awaitable[None]],
+    ) -> None:
+        self._transactions = transactions
+        self._journal = journal
+        self._clock = clock
+        self._tasks = tasks
+        self._load = load
         self._waits: dict[str, _Wait] = {}
-        self._polls = EntryPolls(engine)
-        self._ends = EndWakeups(engine.transactions.wakeups, self._on_remote_end)
+        self._polls = EntryPolls(journal, clock, driven)
+        self._ends = EndWakeups(transactions.wakeups, self._on_remote_end)
 
     async def wait(
-        self, parent: SagaDriver, child: str, local: SagaRun | None = None
+        self, child: str, on_idle: Callable[[], None], local: SagaRun | None = None
     ) -> tuple[RunId, SagaFinished]:
         """Return the run and the final event of a child that has started, once it has ended.
 
-        `local` is the child's run, if this process drives it now. Its end then needs no read.
+        `on_idle` is called when only the wait remains. `local` is the child's run, if this process
+        drives it now. Its end then needs no read.
         """
         wait = self._waits[child] = _Wait(asyncio.Event())
         try:
             if local is not None:
                 wait.run = local
-                parent.update_idle()
+                on_idle()
                 await self.wait_for_entry(local.start.run, local.entries, wait.changed)
             while wait.end is None:
                 wait.run = None
                 wait.changed.clear()  # before the read, so that an end during it is not missed
                 try:
-                    run, done = await read_end(self._engine.journal, child)
+                    run, done = await read_end(self._journal, child)
                 except LogUnavailable:  # scans report an outage
-                    await asyncio.sleep(self._engine.transactions.settings.sweep_interval)
+                    await asyncio.sleep(self._transactions.settings.sweep_interval)
                     continue
                 if run is not None and done is not None:
                     return run.start.run, done
@@ -111,7 +119,7 @@ class ChildWaits:
                     wait.run = run
                     if is_remote_child(child):
                         self._ends.listen(run.start.definition)
-                    parent.update_idle()
+                    on_idle()
                     await self.wait_for_entry(run.start.run, run.entries, wait.changed)
             return wait.end
         finally:
@@ -141,7 +149,7 @@ class ChildWaits:
         elif is_called_child(start.saga):
             if is_remote_child(start.saga):
                 self._ends.announce(start)
-            self._engine.tasks.spawn(self._load_parent(start))
+            self._tasks.spawn(self._load_parent(start))
 
     def _on_remote_end(self, child: str) -> None:
         if (wait := self._waits.get(child)) is not None:
@@ -149,33 +157,31 @@ class ChildWaits:
 
     async def _load_parent(self, child: SagaStart) -> None:
         with suppress(LogUnavailable):  # it was also woken before the child ended
-            if parent := await wake_parent(self._engine.journal, child, self._engine.clock.now_ms):
-                await self._engine.takeovers.load(parent)
+            if parent := await wake_parent(self._journal, child, self._clock.now_ms):
+                await self._load(parent)
 
     async def set_parent_due_time(
         self, parent: RunId, entries: int, due_ms: int, children: Sequence[SagaRun]
     ) -> None:
         """Store the due time of an unloaded saga, unless one of its `children` has ended."""
-        journal = self._engine.journal
         due_ms = min(due_ms, await self._choose_recheck_ms(children))
-        await journal.set_due_time(parent, entries, due_ms)
+        await self._journal.set_due_time(parent, entries, due_ms)
         # Checked after every write, which may have overwritten the wake-up by a child.
         while (earlier_ms := await self._choose_recheck_ms(children)) < due_ms:
             due_ms = earlier_ms
-            await journal.set_due_time(parent, entries, due_ms)
+            await self._journal.set_due_time(parent, entries, due_ms)
 
     async def _choose_recheck_ms(self, children: Sequence[SagaRun]) -> int:
         """Return when to load a parent that no child wakes. If one has ended, that is now."""
-        engine = self._engine
-        seconds = min(engine.transactions.settings.saga_retention / 4, MAX_RECHECK_SECONDS)
+        seconds = min(self._transactions.settings.saga_retention / 4, MAX_RECHECK_SECONDS)
         for child in children:
-            run = await engine.journal.find_saga(child.start.saga)
+            run = await self._journal.find_saga(child.start.saga)
             if run is None or run.ended_ms is not None:
                 # As in `wake_parent`, the queue is used for the parent of a remote child.
-                return engine.clock.now_ms() if is_remote_child(child.start.saga) else 0
+                return self._clock.now_ms() if is_remote_child(child.start.saga) else 0
             if not (run.due_ms and is_remote_child(run.start.saga)):
                 # Each check adds entries to the journal, so the interval grows with the wait.
-                age_ms = engine.clock.now_ms() - id_time_ms(TransactionId(run.start.run))
+                age_ms = self._clock.now_ms() - id_time_ms(TransactionId(run.start.run))
                 seconds = min(seconds, age_ms / 1000)
         delay_ms = int(1000 * max(seconds, MIN_RECHECK_SECONDS))
-        return engine.clock.now_ms() + delay_ms if children else INDEFINITELY
+        return self._clock.now_ms() + delay_ms if children else INDEFINITELY

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextvars import Context
 from typing import TYPE_CHECKING
 
 import msgspec
 
+from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.model import RunId, SagaStart, TransactionId
@@ -46,11 +47,11 @@ from ...journal.relatives import is_child
 from ...journal.retention import read_start_record
 from ...journal.store import catch_up, end_if_unstarted, find_run, get_service
 from ..clock import WorkerClock
+from ..outcomes import OutcomeWaiters
 from .remote_calls import RemoteCallHistory, find_compensated_end
 
 if TYPE_CHECKING:
     from ..driver import SagaDriver
-    from ..engine import SagaEngine
 
 MIN_POLL_INTERVAL = 0.02
 MAX_POLL_INTERVAL = 1.0
@@ -63,23 +64,30 @@ class ChildSupervisor:
 
     Args:
         driver: The parent's driver.
-        engine: The engine that owns the driver.
-        parent: The parent's start record.
         retry: Calls a function until the resource with the given name responds.
         on_error: Receives an unexpected exception.
+        drivers: The sagas in this process, among which a child may be.
     """
 
     def __init__(
         self,
         driver: SagaDriver,
-        engine: SagaEngine,
-        parent: SagaStart,
         retry: Callable[[str, Callable[[], Awaitable[None]]], Awaitable[None]],
         on_error: Callable[[BaseException], None],
+        *,
+        transactions: TransactionEngine,
+        journal: Journal,
+        clock: WorkerClock,
+        outcomes: OutcomeWaiters,
+        drivers: Mapping[RunId, SagaDriver],
     ) -> None:
-        self.parent = parent
+        self.parent = driver.start
         self._driver = driver
-        self._engine = engine
+        self._transactions = transactions
+        self._journal = journal
+        self._clock = clock
+        self._outcomes = outcomes
+        self._drivers = drivers
         self._retry = retry
         self._on_error = on_error
         self._linking: dict[asyncio.Future[bool], ChildLinked] = {}
@@ -95,7 +103,7 @@ class ChildSupervisor:
         """Return the calls of `remote` whose ids begin with `base`."""
         if base not in self._remote_calls:
             links = self._driver.machine.journal_state.children.links.values()
-            self._remote_calls[base] = RemoteCallHistory(self._engine.journal, remote, base, links)
+            self._remote_calls[base] = RemoteCallHistory(self._journal, remote, base, links)
         return self._remote_calls[base]
 
     async def link(self, link: ChildLinked) -> bool:
@@ -110,7 +118,7 @@ class ChildSupervisor:
         """
         recorded: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._linking[recorded] = link
-        seconds = self._engine.transactions.settings.timeout
+        seconds = self._transactions.settings.timeout
         try:
             self._driver.post(ChildReported(link))
             async with asyncio.timeout(seconds):
@@ -149,13 +157,12 @@ class ChildSupervisor:
             self._on_error(error)
 
     async def _wait_until_stopped(self, link: ChildLinked) -> None:
-        engine = self._engine
         state = self._driver.machine.journal_state
         step = state.steps[link.step]
         stopper = ChildStopper(
-            engine.journal,
-            engine.clock,
-            engine.transactions.ids.generate,
+            self._journal,
+            self._clock,
+            self._transactions.ids.generate,
             self.parent,
             link,
             step_succeeded=step.result is not None,
@@ -165,7 +172,7 @@ class ChildSupervisor:
         async def advance() -> None:
             await stopper.advance()
             for run in stopper.runs:  # a child in this process need not wait for the next sweep
-                if (driver := engine.drivers.get(run)) is not None:
+                if (driver := self._drivers.get(run)) is not None:
                     await driver.poll_journal()
 
         backoff = Backoff(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)
@@ -180,7 +187,7 @@ class ChildSupervisor:
                     ChildReported(ChildBlocked(link.step, link.saga, stopper.blocked))
                 )
             if runs := stopper.runs:
-                await engine.outcomes.wait(runs[0], backoff.advance())
+                await self._outcomes.wait(runs[0], backoff.advance())
             else:
                 await asyncio.sleep(backoff.advance())
 

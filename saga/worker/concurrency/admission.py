@@ -22,24 +22,26 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING
 
+from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.engine.limiter import ConcurrencySlot
-from syncpoint.coordinator.model import TransactionId, id_time_ms
+from syncpoint.coordinator.model import RunId, TransactionId, id_time_ms
 from syncpoint.coordinator.runtime.scheduling import get_deadline_timer
 from syncpoint.coordinator.runtime.workloads import background_workload
 
 from ...core.events import CallAdmitted, CallStep, CallWaiting
 from ...core.model import CHILD_STEP_PREFIX, LOCK_STEP, THREAD_WAIT, OperationKind
 from ...definition.options import Limit
-from ..row_waits import NOTE_INTERVAL, noting
+from ..clock import WorkerClock
+from ..row_waits import NOTE_INTERVAL, RowWaits, noting
 from ..thread_waits import record_wait, wait_for_threads
 from .attempt_threads import find_job
-from .limits import LimitQueue
+from .capacity import SagaCapacity
+from .limits import LimitQueue, StepLimiter
 from .start_gate import StartGate
-from .thread_pool import StepThread
+from .thread_pool import SagaThreadPool, StepThread
 
 if TYPE_CHECKING:
     from ..driver import SagaDriver
-    from ..engine import SagaEngine
 
 NOTE_AFTER_SECONDS = 1.0
 """A shorter wait for a limit is not recorded in the journal."""
@@ -64,14 +66,33 @@ class Admission:
         thread: The thread of a synchronous function.
     """
 
-    def __init__(self, host: SagaEngine, driver: SagaDriver, call: CallStep) -> None:
+    def __init__(
+        self,
+        driver: SagaDriver,
+        call: CallStep,
+        *,
+        transactions: TransactionEngine,
+        clock: WorkerClock,
+        limiter: StepLimiter,
+        capacity: SagaCapacity,
+        threads: SagaThreadPool,
+        row_waits: RowWaits,
+        on_wait_ended: Callable[[RunId], None],
+    ) -> None:
+        self.driver = driver
         self.call = call
         self.queue: LimitQueue | None = None
         self.is_noted = False
         self.is_admitted = False
         self.thread: StepThread | None = None
-        self._host = host
-        self._driver = driver
+        self._transactions = transactions
+        self._clock = clock
+        self._limiter = limiter
+        self._capacity = capacity
+        self._threads = threads
+        self._row_waits = row_waits
+        self._on_wait_ended = on_wait_ended
+        self._is_backing_off = False
         self._is_reported = False
         self._is_urgent = False
         self._backoff: asyncio.Timeout | None = None
@@ -81,41 +102,41 @@ class Admission:
 
     @property
     def is_idle(self) -> bool:
-        """True while it waits for a limit or for newer sagas, which needs no capacity slot."""
-        gate = self._driver.start_gate
-        return self.queue is not None or (gate is not None and gate.is_held)
+        """True in a backoff, or a wait for a limit or newer sagas. Those need no capacity slot."""
+        gate = self.driver.start_gate
+        return self._is_backing_off or self.queue is not None or (gate is not None and gate.is_held)
 
     async def acquire(
         self, backoff: float | None, limit: Limit | None, key: str, *, needs_thread: bool
     ) -> None:
         """Return when the call may begin. Call `release` afterwards, even if this raises."""
         # The call has its own context, so this also covers the transactions that a step begins.
-        background_workload.set(f"saga {self._driver.function_name}")
-        if self._driver.starting_commit is not None:
-            await self._wait_for_rows(self._driver.starting_commit)
+        background_workload.set(f"saga {self.driver.function_name}")
+        if self.driver.calls.starting_commit is not None:
+            await self._wait_for_rows(self.driver.calls.starting_commit)
         if backoff is not None and not self._is_urgent:
             await self._back_off(backoff)
-        if find_job(self._driver.run, self.call.started.step) is not None:
+        if find_job(self.driver.run, self.call.started.step) is not None:
             self._report()
             note = partial(self._report, THREAD_WAIT)
-            await wait_for_threads(self._host, self._driver, self.call, note)
-        if (gate := self._driver.start_gate) is None:
+            await wait_for_threads(self._row_waits, self.driver, self.call, note)
+        if (gate := self.driver.start_gate) is None:
             await self._acquire_resources(limit, key, needs_thread)
         else:
             acquire = partial(self._acquire_resources, limit, key, needs_thread)
             await self._pass_gate(gate, acquire, key)
-        if (release := self._host.fitness.releasing.get(self._driver.run)) is not None:
-            await release.wait()
+        if (hold := self.driver.calls.hold) is not None:
+            await hold.wait()
         self.is_admitted = True
         # The state machine regards a waiting call as not made, and may have given it up.
         if self._is_reported:
             await self._wait_for_consent()
         if self._slot is not None:
-            loop = self._host.transactions.loop
+            loop = self._transactions.loop
             get_deadline_timer(loop).set(
                 self._slot, loop.time() + RESERVATION_SECONDS, self._release_slot
             )
-        del self._driver.admissions[self.call.started.step]
+        del self.driver.calls.admissions[self.call.started.step]
 
     def release(self) -> None:
         """Return the resources. A thread keeps its permit until it ends."""
@@ -127,15 +148,15 @@ class Admission:
 
     async def wait_for_own_threads(self) -> None:
         """Wait for the threads that the call has left behind."""
-        note = partial(record_wait, self._driver, self.call)
-        await wait_for_threads(self._host, self._driver, self.call, note)
+        note = partial(record_wait, self.driver, self.call)
+        await wait_for_threads(self._row_waits, self.driver, self.call, note)
 
     def take_slot(self) -> ConcurrencySlot | None:
         """Pass the reserved slot, if any, to the call's transaction, which must release it."""
         slot = self._slot
         self._slot = None
         if slot is not None:
-            get_deadline_timer(self._host.transactions.loop).clear(slot)
+            get_deadline_timer(self._transactions.loop).clear(slot)
             slot.name = self.call.attempt or slot.name
         return slot
 
@@ -153,7 +174,7 @@ class Admission:
 
     def _report(self, note: str | None = None) -> None:
         self._is_reported = True
-        self._driver.post(CallWaiting(self.call.started.step, self.call.operation, note))
+        self.driver.post(CallWaiting(self.call.started.step, self.call.operation, note))
 
     @contextmanager
     def _waiting(
@@ -166,34 +187,31 @@ class Admission:
             self._report(name if isinstance(name, str) else name())
 
         # A report would cost an early call a write. A fence finds out whether such a call was made.
-        if not (self._is_reported or self._driver.has_early_call):
+        if not (self._is_reported or self.driver.has_early_call):
             self._report()
         with noting(note, min(note_after, self._max_attempt_age), NOTE_INTERVAL):
             yield
 
     async def _wait_for_rows(self, transaction: TransactionId) -> None:
-        visibility = self._host.transactions.visibility
+        visibility = self._transactions.visibility
         with self._waiting(lambda: visibility.describe(transaction), NOTE_AFTER_SECONDS):
-            await self._host.row_waits.wait(self._driver, transaction)
-        self._driver.starting_commit = None
+            await self.driver.wait_for_rows(transaction)
+        self.driver.calls.starting_commit = None
 
     async def _back_off(self, seconds: float) -> None:
-        executor = self._host.executor
-        task = asyncio.current_task()
-        assert task is not None
-        executor.backoffs.add(task)
+        self._is_backing_off = True
         self._report()
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(None) as self._backoff:
                     while seconds > RENEWAL_INTERVAL:
-                        await executor.clock.pause(RENEWAL_INTERVAL)
-                        self._driver.renew(self.call)
+                        await self._clock.pause(RENEWAL_INTERVAL)
+                        self.driver.renew(self.call)
                         seconds -= RENEWAL_INTERVAL
-                    await executor.clock.pause(seconds)
+                    await self._clock.pause(seconds)
         finally:
             self._backoff = None
-            executor.backoffs.remove(task)
+            self._is_backing_off = False
 
     async def _pass_gate(
         self, gate: StartGate, acquire: Callable[[], Awaitable[None]], key: str
@@ -206,7 +224,7 @@ class Admission:
             gate.discard()
         # A pivot that begins is in time, and the lock step passes the gate while it runs.
         may_be_held = not call.started.kind.pivot and call.started.name != LOCK_STEP
-        if not (may_be_held and gate.is_pending and self._driver.machine.timers.is_first_turn):
+        if not (may_be_held and gate.is_pending and self.driver.machine.timers.is_first_turn):
             await acquire()
             if call.started.kind.pivot:
                 gate.close(is_in_time=True)
@@ -216,12 +234,12 @@ class Admission:
             self.thread = None
             self._release_permit = None
             with self._waiting("overload"):
-                await gate.hold(self._driver.update_idle)
+                await gate.hold(self.driver.update_idle)
 
     async def _acquire_resources(self, limit: Limit | None, key: str, needs_thread: bool) -> None:
         rate = None
         if limit is not None:
-            queue = self._host.executor.limiter.get_queue(limit, key)
+            queue = self._limiter.get_queue(limit, key)
             await self._acquire_permit(queue, limit.name)
             if limit.per_second:  # suspended meanwhile, so that no burst builds up behind the call
                 rate = queue
@@ -230,20 +248,20 @@ class Admission:
             await self._acquire_capacity()
             if needs_thread:
                 await self._acquire_thread()
-            if self.call.attempt is not None and self._host.transactions.participants:
+            if self.call.attempt is not None and self._transactions.participants:
                 await self._acquire_slot(self.call.attempt)
         finally:
             if rate is not None:
                 rate.count_delayed(-1)
 
     async def _acquire_permit(self, queue: LimitQueue, name: str) -> None:
-        began = self._host.transactions.loop.time()
-        waiter = queue.join(self._driver.ahead_ms)
+        began = self._transactions.loop.time()
+        waiter = queue.join(self.driver.ahead_ms)
         self.queue = queue
         try:
             if not waiter.done():
                 with self._waiting(name, NOTE_AFTER_SECONDS):
-                    self._driver.update_idle()
+                    self.driver.update_idle()
                     await asyncio.shield(waiter)
         except BaseException:
             queue.leave(waiter)
@@ -251,33 +269,31 @@ class Admission:
         finally:
             self.queue = None
         self._release_permit = queue.release
-        queue.stats.waits.add(self._host.transactions.loop.time() - began)
+        queue.stats.waits.add(self._transactions.loop.time() - began)
 
     async def _acquire_capacity(self) -> None:
         call = self.call
-        run = self._driver.run
-        capacity = self._host.capacity
-        self._host.queue.on_wait_ended(run)
+        run = self.driver.run
+        self._on_wait_ended(run)
         is_child = call.started.name.startswith(CHILD_STEP_PREFIX)
         if call.started.name == LOCK_STEP or (is_child and call.operation is OperationKind.STEP):
             return  # it only waits for another saga
-        if self._driver.is_started_directly:
-            capacity.take(run, is_direct=True)
-        elif not capacity.try_acquire(run):
+        if self.driver.is_started_directly:
+            self._capacity.take(run, is_direct=True)
+        elif not self._capacity.try_acquire(run):
             with self._waiting("saga_concurrency"):
-                await capacity.acquire(run, self._driver.ahead_ms)
+                await self._capacity.acquire(run, self.driver.ahead_ms)
 
     async def _acquire_thread(self) -> None:
-        threads = self._host.threads
-        function = self._driver.function_name
-        self.thread = threads.try_acquire_thread(function)
+        function = self.driver.function_name
+        self.thread = self._threads.try_acquire_thread(function)
         if self.thread is None:
             with self._waiting("saga_threads"):
-                self.thread = await threads.acquire_thread(function, self._driver.ahead_ms)
+                self.thread = await self._threads.acquire_thread(function, self.driver.ahead_ms)
         self.thread.on_exit = self._release_permit
 
     async def _acquire_slot(self, name: str) -> None:
-        limiter = self._host.transactions.limiter
+        limiter = self._transactions.limiter
         self._slot = limiter.try_acquire(name)
         if self._slot is None:
             with self._waiting("max_concurrency"):
@@ -289,16 +305,16 @@ class Admission:
 
     @property
     def _max_attempt_age(self) -> float:
-        return min(MAX_ATTEMPT_AGE, self._host.transactions.settings.retention / 4)
+        return min(MAX_ATTEMPT_AGE, self._transactions.settings.retention / 4)
 
     async def _wait_for_consent(self) -> None:
         """Wait for `begin`. The state machine may cancel the call instead."""
         call = self.call
-        clock = self._host.transactions.ids.clock
+        clock = self._transactions.ids.clock
         age_ms = clock.system_ms() - id_time_ms(call.attempt) if call.attempt else 0
         is_stale = age_ms > self._max_attempt_age * 1000
         self._consent = asyncio.Event()
-        self._driver.post(
-            CallAdmitted(call.started.step, call.operation, self._host.clock.now_ms(), is_stale)
+        self.driver.post(
+            CallAdmitted(call.started.step, call.operation, self._clock.now_ms(), is_stale)
         )
         await self._consent.wait()

@@ -26,7 +26,7 @@ import hashlib
 import logging
 import secrets
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from contextvars import Context
 from math import ceil, inf
@@ -156,9 +156,9 @@ def derive_key(step: StepDefinition, arguments: bytes) -> str:
 class StepLimiter:
     """Admits the calls of one saga engine that have a limit. Used on the coordinator's loop."""
 
-    def __init__(self, engine: TransactionEngine, get_clock: Callable[[], WorkerClock]) -> None:
+    def __init__(self, engine: TransactionEngine, clock: WorkerClock) -> None:
         self.engine = engine
-        self.get_clock = get_clock
+        self.clock = clock
         self.queues: dict[tuple[Limit, str], LimitQueue] = {}
         self.requests = asyncio.Semaphore(MAX_REQUESTS)
         self.failures = 0
@@ -275,7 +275,7 @@ class LimitQueue:
             self._waiters.pop().set_result(None)
 
     def _take_start(self, *, is_due: bool) -> bool:
-        clock = self._limiter.get_clock()
+        clock = self._limiter.clock
         if not is_due:
             self._drop_late_starts()
         if not self._starts:
@@ -293,7 +293,7 @@ class LimitQueue:
         self._admit(is_due=True)
 
     def _drop_late_starts(self) -> None:
-        oldest_ms = self._limiter.get_clock().now_ms() - MAX_LATE_MS
+        oldest_ms = self._limiter.clock.now_ms() - MAX_LATE_MS
         while self._timer is None and self._starts and self._starts[0] < oldest_ms:
             self._starts.popleft()
 
@@ -436,7 +436,7 @@ class LimitQueue:
         if not self._limit.per_second or self._starts or self._delayed or self._running >= usable:
             return [], next_ms
         interval_ms = 1000 / self._limit.per_second
-        now_ms = self._limiter.get_clock().now_ms()
+        now_ms = self._limiter.clock.now_ms()
         likely = usable - self._running + self._used_starts
         count = int(min(len(self._waiters), likely, ceil(WINDOW_MS / interval_ms)))
         # A time beyond all possible reservations comes from a wrong clock or a former rate.

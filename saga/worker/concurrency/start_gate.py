@@ -13,14 +13,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from math import inf
-from typing import TYPE_CHECKING
 
 from syncpoint.coordinator.engine.overload import OverloadRule, QueueWait
 
+from ..clock import WorkerClock
 from .backlog import MAX_UNCOUNTED_WAITERS
-
-if TYPE_CHECKING:
-    from ..engine import SagaEngine
 
 CHECKS_PER_TIMEOUT = 20
 """How often a waiting saga looks whether an overload has begun or ended."""
@@ -33,9 +30,8 @@ class StartGate:
     Used on the coordinator's event loop. Times are seconds on the worker's clock.
     """
 
-    def __init__(self, host: SagaEngine, wait: QueueWait) -> None:
-        self._host = host
-        self._shared = host.saga_overloads
+    def __init__(self, shared: SagaOverloads, wait: QueueWait) -> None:
+        self._shared = shared
         self._wait = wait
         self._waiting_calls = 0
         self._held_calls = 0
@@ -127,7 +123,7 @@ class StartGate:
             del self._shared.newest[self._queue]
 
     def _now(self) -> float:
-        return self._host.clock.now_ms() / 1000
+        return self._shared.clock.now_ms() / 1000
 
     def _must_be_held(self) -> bool:
         shared = self._shared
@@ -140,7 +136,7 @@ class StartGate:
         newest = self._queue and shared.newest.get(self._queue)
         if newest and newest._waiting_calls and not overload.is_stale(newest._wait, now):
             return True
-        return self._host.queue.has_backlog
+        return shared.has_backlog()
 
     def _choose_check_delay(self) -> float:
         wait = self._wait
@@ -156,10 +152,13 @@ class SagaOverloads:
     """The state that the gates of one worker share.
 
     Attributes:
+        has_backlog: Returns whether sagas wait in the log for a worker.
         newest: For each saga function and key, the gate of the youngest saga that has queued.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, clock: WorkerClock, has_backlog: Callable[[], bool]) -> None:
+        self.clock = clock
+        self.has_backlog = has_backlog
         self.rule = OverloadRule()
         self.newest: dict[tuple[str, str], StartGate] = {}
         self.held: set[StartGate] = set()

@@ -9,16 +9,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextvars import Context
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from syncpoint.coordinator.model import TransactionId
 from syncpoint.coordinator.runtime.scheduling import get_deadline_timer
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
+from ..row_waits import RowWaits
 from .step_context import StepContext
-
-if TYPE_CHECKING:
-    from ..engine import SagaEngine
 
 CHECK_INTERVAL = 1.0
 """A second phase that two consecutive checks find in progress is slow."""
@@ -30,11 +28,18 @@ RowWait = Callable[[TransactionId], Coroutine[Any, Any, None]]
 class CommitWatch:
     """Watches one attempt. Create it in the task of the call, and close it when the call ends."""
 
-    def __init__(self, host: SagaEngine, context: StepContext, wait_for_rows: RowWait) -> None:
-        self._host = host
+    def __init__(
+        self,
+        row_waits: RowWaits,
+        context: StepContext,
+        wait_for_rows: RowWait,
+        update_idle: Callable[[], None],
+    ) -> None:
+        self._row_waits = row_waits
+        self._update_idle = update_idle
         self._context = context
         self._wait_for_rows = wait_for_rows
-        self._loop = host.transactions.loop
+        self._loop = asyncio.get_running_loop()
         self._timer = get_deadline_timer(self._loop)
         self._call = asyncio.current_task()
         self._was_committing = False
@@ -49,7 +54,7 @@ class CommitWatch:
                 return False
             await self._wait_for_rows(transaction.id_in_logs)
         else:
-            self._host.row_waits.tasks.add(self._call)
+            self._row_waits.tasks.add(self._call)
             self._update_idle()
             await self._waiting
         return True
@@ -59,8 +64,8 @@ class CommitWatch:
         self._timer.clear(self)
         if self._waiting is not None:
             self._waiting.cancel()
-            self._host.row_waits.committing.discard(self._call)
-            self._host.row_waits.tasks.discard(self._call)
+            self._row_waits.committing.discard(self._call)
+            self._row_waits.tasks.discard(self._call)
 
     def _schedule_check(self) -> None:
         self._timer.set(self, self._loop.time() + CHECK_INTERVAL, self._check)
@@ -79,9 +84,5 @@ class CommitWatch:
         transaction.admission.release()
         if self._context.worker is not None:
             self._context.worker.free_slot()
-        self._host.row_waits.committing.add(self._call)
+        self._row_waits.committing.add(self._call)
         self._update_idle()
-
-    def _update_idle(self) -> None:
-        if (driver := self._host.drivers.get(self._context.run)) is not None:
-            driver.update_idle()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Container
-from typing import TYPE_CHECKING
 
 from syncpoint.coordinator.model import CarriedEntry
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
@@ -23,9 +22,6 @@ from ...core.events import (
 )
 from ...core.model import JournalEntry, StepId
 from ...core.protocol import SagaStateMachine
-
-if TYPE_CHECKING:
-    from ..engine import SagaEngine
 
 HOLD_SECONDS = 0.1
 """The longest that a running step keeps its start out of the journal, until it begins to commit."""
@@ -117,13 +113,3 @@ class HeldEntry:
             inputs.extend(others)
             return True
         return self._written.is_set()
-
-
-def choose_early_call(
-    host: SagaEngine, machine: SagaStateMachine, entry: JournalEntry, committed: StepId | None
-) -> CallStep | None:
-    """Return the call that `entry` starts, if that call's commit can write the entry."""
-    if host.transactions.payloads.codec is not None or host.transactions.log.home is None:
-        return None  # needs a `ColocatedLog`, without a payload codec
-    call = machine.find_early_call(entry, committed)
-    return call if call is not None and host.executor.is_coroutine(call) else None

@@ -9,7 +9,6 @@ import pytest
 from syncpoint import Coordinator, Sagas
 from syncpoint.saga.core import marks
 from syncpoint.saga.journal.store import intervene
-from syncpoint.saga.worker.steps.step_context import current_run
 from syncpoint.testing import FAST_SETTINGS
 from tests.support.virtual_time import virtual_clock
 
@@ -74,7 +73,7 @@ async def test_mark_precedes_the_termination_of_a_child(coordinator, sagas):
     @sagas.step(pivot=True)
     async def call_bank() -> str:
         await request(sagas, "order", marks.succeed, "", b'"by hand"')
-        await request(sagas, sagas._runtime.engine().get_saga_id(current_run()), marks.terminate)
+        await request(sagas, sagas.saga_id(), marks.terminate)
         raise KeyError
 
     @sagas.saga

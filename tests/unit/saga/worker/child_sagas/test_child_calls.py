@@ -21,8 +21,8 @@ from syncpoint import (
 from syncpoint.saga.core import marks
 from syncpoint.saga.journal.retention import build_tombstone
 from syncpoint.saga.journal.store import intervene, read_state
-from syncpoint.saga.worker import driver
 from syncpoint.saga.worker.child_sagas import child_waits
+from syncpoint.saga.worker.journal_writer import JournalWriter
 from syncpoint.testing import FAST_SETTINGS, saga_clock
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
@@ -231,7 +231,7 @@ async def test_parent_continues_if_the_childs_process_does_not_load_it(
 ):
     monkeypatch.setattr(child_waits.ChildWaits, "on_ended", lambda *args: None)
     if has_old_release:
-        monkeypatch.setattr(driver.SagaDriver, "_must_wake_parent", lambda *args: False)
+        monkeypatch.setattr(JournalWriter, "must_wake_parent", lambda *args: False)
     shop = await open_shop()
     order = await shop.order.with_id("order").start(["cart"])
     await shop.sagas.send("order", "finish")
@@ -256,7 +256,7 @@ async def test_terminated_child_wakes_its_parent_which_fails_to_compensate(open_
 
 async def test_result_that_was_purged_unread_parks_the_parent(open_shop, monkeypatch):
     monkeypatch.setattr(child_waits.ChildWaits, "on_ended", lambda *args: None)
-    monkeypatch.setattr(driver.SagaDriver, "_must_wake_parent", lambda *args: False)
+    monkeypatch.setattr(JournalWriter, "must_wake_parent", lambda *args: False)
     shop = await open_shop()
     order = await shop.order.with_id("order").start(["cart"])
     [child] = await shop.find_children()
@@ -277,7 +277,7 @@ async def test_result_that_was_purged_unread_parks_the_parent(open_shop, monkeyp
 async def test_child_whose_id_has_expired_is_not_started_again(open_shop, monkeypatch):
     monkeypatch.setattr(child_waits, "MIN_RECHECK_SECONDS", 30)
     monkeypatch.setattr(child_waits.ChildWaits, "on_ended", lambda *args: None)
-    monkeypatch.setattr(driver.SagaDriver, "_must_wake_parent", lambda *args: False)
+    monkeypatch.setattr(JournalWriter, "must_wake_parent", lambda *args: False)
     shop = await open_shop(saga_retention=20.0, saga_id_retention=20.0)
     order = await shop.order.with_id("order").start(["cart"])
     [child] = await shop.find_children()
