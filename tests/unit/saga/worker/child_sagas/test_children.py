@@ -339,7 +339,7 @@ async def test_step_can_start_child_while_the_coordinator_closes(tmp_path):
     async def spawn() -> None:
         driver = next(iter(family.sagas._runtime.engine().drivers.values()))
         entered.set()
-        await until(lambda: driver._is_draining)
+        await until(driver.is_leaving)
         family.child_id = (await family.shipping.with_id("child").start("plain")).id
 
     @family.sagas.saga
