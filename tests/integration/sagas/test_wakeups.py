@@ -7,7 +7,7 @@ from math import inf
 
 from syncpoint import Coordinator, Sagas
 from syncpoint.coordinator.members.jobs import Pause
-from syncpoint.saga.worker.child_sagas import child_calls, entry_polls
+from syncpoint.saga.worker.child_sagas import child_waits, entry_polls
 from syncpoint.saga.worker.discovery import pacing
 from tests.support.listeners import send_every_wakeup, watch_listeners
 from tests.support.servers.postgres import new_database
@@ -18,7 +18,7 @@ async def test_remote_call_needs_no_poll_once_both_services_listen(postgres_serv
     log = new_database(postgres_server)
     send_every_wakeup(monkeypatch)
     monkeypatch.setattr(entry_polls, "POLL_INTERVALS", {inf: 3600})
-    monkeypatch.setattr(child_calls, "REREAD_INTERVAL", 3600)
+    monkeypatch.setattr(child_waits, "REREAD_INTERVAL", 3600)
     count_listeners = watch_listeners(monkeypatch)
     shop, warehouse = Coordinator(log, cluster="shop"), Coordinator(log, cluster="shop")
     orders, stock = Sagas(shop, service="orders"), Sagas(warehouse, service="stock")
