@@ -23,7 +23,6 @@ from syncpoint.coordinator.transaction.transaction import as_running
 
 from ..outbox.outbox import TABLE, Outbox, OutboxRow
 from .intents import CLEANUP_TIMEOUT, DIRECT_LOG, IntentTable, RelayBatch, describe_manual_fix
-from .intents import intent_participant as intent_participant
 
 RETENTION_FRACTION = 0.9
 """The part of `key_retention` in which a batch's key certainly exists, allowing for clock skew."""
