@@ -237,7 +237,13 @@ class SessionGuard(Guard):
             return
         if self.checkpoint is not None and self.checkpoint.settings.saved and self._keeps_settings:
             self.checkpoint.settings.read_final()
-        self._prepare_root()
+        try:
+            self._prepare_root()
+        except InvalidRequestError:
+            # Another task has changed the session while the commit released that task's savepoint.
+            if sqlalchemy_compat.get_ended_block(self.session) is not None:
+                reject_use_in_ended_block(self.session)
+            raise
         self._reject_statements()
 
     def _reject_statements(self) -> None:

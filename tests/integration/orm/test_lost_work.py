@@ -306,6 +306,24 @@ async def test_task_that_changes_its_session_during_the_commit_fails(app, has_bl
     assert app.stored == []
 
 
+async def test_change_while_the_commit_releases_a_tasks_savepoint_names_the_cause(make):
+    app = await make(auto_enlist=False)
+
+    def endpoint():
+        session = create_session(app)
+        enlist(app, session)
+        savepoint = session.begin_nested().__enter__()  # the task is still in its block
+
+        @event.listens_for(session, "after_transaction_end")
+        def continue_task(_, ended):
+            if ended is savepoint:
+                session.add(Note(id=1))
+
+    with pytest.raises(InvalidRequestError, match="let the function wait for its tasks"):
+        await app.run(endpoint)
+    assert app.stored == []
+
+
 async def test_task_that_sets_an_attribute_during_the_commit_fails(app):
     """The commit would expire the object, so the task's own commit() would store nothing."""
     errors = []
