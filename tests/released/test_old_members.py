@@ -79,7 +79,6 @@ def list_release_findings(run):
         *(("0.8.0", "0.8.0", log) for log in LOGS),
         ("0.4.0", "0.4.0", "postgresql"),  # its key does not move
         ("0.1.0", "0.3.0 or earlier", "sqlite"),
-        ("0.1.0", "0.3.0 or earlier", "etcd"),
     ],
     indirect=["release", "log_url"],
 )
@@ -96,6 +95,16 @@ def test_opening_fails_until_the_older_member_is_killed(release, name, log_url, 
         assert (member["process"], member["release"]) == (pid, name)
     with coordinator.blocking:
         pass
+
+
+@pytest.mark.parametrize("log_url", ["etcd"], indirect=True)
+def test_stale_heartbeat_without_a_release_does_not_block_opening(
+    v0_1_0, log_url, start_member, run
+):
+    with start_member(v0_1_0) as pid:
+        # It counts as dead whenever the machine stalls it for a second.
+        until_blocking(lambda: describe(pid, "0.3.0 or earlier") in run("recover")[1])
+    assert run("recover")[0] == 0
 
 
 @pytest.mark.parametrize("log_url", ["postgresql", "etcd"], indirect=True)
