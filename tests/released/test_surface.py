@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from syncpoint.coordinator.errors import STORED_NAMES
 from tests.released.record_surface import (
     observe_daemon,
     observe_json,
@@ -24,10 +25,10 @@ from tests.released.versions import RELEASE_0_9_0
 RECORD = RELEASE_0_9_0 / "surface.json"
 OPEN = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 OPENAPI_PROSE = ("description", "summary", "title", "version")
-BULK_FILTERS = {
-    "AskMany": "older_than owner participant",
-    "AskManySagas": "activity error function operation prefix service since state step until",
-}
+BULK_FILTERS = (
+    *("older_than", "owner", "participant", "activity", "error", "function", "operation"),
+    *("prefix", "service", "since", "state", "step", "until"),
+)
 """These are nullable and default to null, because an empty value is rejected."""
 BREAKS = (
     "had exhausted='compensate'",
@@ -35,13 +36,18 @@ BREAKS = (
     "had own_tasks=False",
     "had undeclared_errors='compensate'",
     "had unenlisted_work='warn'",
+    *(
+        report
+        for name in ("timeout_max", "beat_interval", "active_most", "retry_first", "retry_most")
+        for report in (f") has no {name}", f'Settings has no "{name}" any more')
+    ),
+    *(f'caught as has no "{name}" any more' for name in STORED_NAMES.values()),
     " --no-sagas is gone",
     " check --rollback-to 0.3.0 is gone",
     '[serve] has no "lra_loopback" any more',
     *(
-        f" {schema} properties {name} {change}"
-        for schema, names in BULK_FILTERS.items()
-        for name in names.split()
+        f" requestBody content application/json schema properties {name} {change}"
+        for name in BULK_FILTERS
         for change in ("type is gone", "default was , and is None", "default was 0.0, and is None")
     ),
     " cron-step is gone",
@@ -69,8 +75,30 @@ BREAKS = (
 def differences(observed: dict[str, Any]) -> list[str]:
     """Compare the observed parts of an API with the same parts of the release."""
     recorded = json.loads(RECORD.read_text())
-    reports = incompatibilities({part: recorded[part] for part in observed}, observed)
+    parts = {part: recorded[part] for part in observed}
+    reports = incompatibilities(inline_schemas(parts), inline_schemas(observed))
     return [report for report in reports if not report.endswith(BREAKS)]
+
+
+def inline_schemas(surface: dict[str, Any]) -> dict[str, Any]:
+    """Resolve the references of the OpenAPI document, and drop its schema names and prose."""
+    if "daemon" not in surface:
+        return surface
+    api = surface["daemon"]["api"]
+    schemas = api["components"]["schemas"]
+
+    def inline(node: Any) -> Any:
+        if isinstance(node, list):
+            return list(map(inline, node))
+        if not isinstance(node, dict):
+            return node
+        target = inline(schemas[node["$ref"].rpartition("/")[2]]) if "$ref" in node else {}
+        prose = [key for key in OPENAPI_PROSE if isinstance(node.get(key), str)]
+        return target | {key: inline(node[key]) for key in node if key not in ("$ref", *prose)}
+
+    event = schemas.get("ChangeEvent") or schemas["News"]  # no path refers to it
+    api = api | {"components": api["components"] | {"schemas": {"event": event}}}
+    return surface | {"daemon": surface["daemon"] | {"api": inline(api)}}
 
 
 def assert_compatible(observed: dict[str, Any]) -> None:
@@ -118,7 +146,7 @@ PLANTED = (
     (r'"kept": kept', '"saved": kept', 'json log restore backup.db --force has no ".kept'),
     (r'"/readyz"', '"/ready"', "daemon paths /readyz is gone"),
     (r'"/members/{target}"', '"/member/{target}"', "/members/{target} is gone"),
-    (r"\bOverview\b", "Summary", "daemon api components schemas Overview is gone"),
+    (r"\boldest_in_doubt\b", "first_in_doubt", "schema properties oldest_in_doubt is gone"),
     (r'"gate_limit"', '"limit"', "metrics syncpoint_gate_limit is gone"),
     (r'\("participant", "why"\)', '("participant", "cause")', "syncpoint_needs_person was"),
     (r'"syncpoint\.keys"', '"syncpoint.key"', "log events syncpoint.keys is gone"),
@@ -153,8 +181,6 @@ def incompatibilities(old: Any, present: Any, path: str = "") -> Iterator[str]:
     """Yield everything that was removed or restricted. Additions are compatible."""
     if isinstance(old, dict) and isinstance(present, dict):
         for key, value in old.items():
-            if key in OPENAPI_PROSE and isinstance(value, str) and path.startswith("daemon api"):
-                continue
             where = f"{path} {key}".strip()
             if key in present:
                 yield from incompatibilities(value, present[key], where)

@@ -8,68 +8,17 @@ from typing import Any
 
 import msgspec
 
-from syncpoint.coordinator.log.base import OperatorDecision
-from syncpoint.coordinator.members.base import DrainOrder
-from syncpoint.coordinator.model import Verdict
-from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.coordinator.version import RELEASE
-from syncpoint.saga.core.failing import FailingOperation
-from syncpoint.saga.core.model import SagaState
-from syncpoint.saga.core.timeline import EventLine, Failure, Said, StepLine, Timeline
-from syncpoint.saga.core.timeline import Work as StepWork
-from syncpoint.saga.journal.relatives import Relative
 
-from ...admin.bulk import BulkItemResult, BulkResult
-from ...admin.detail import BlockedSessionDetail
-from ...admin.find import SearchMatch, SearchResult
-from ...admin.locks import LockView, LockWaiterView
-from ...admin.next_action import IncidentChoice, NextActor, NextTransactionAction
-from ...admin.sagas import SagaView
-from ...admin.transaction_views import BranchView, StateFilter, TransactionViewState
-from ..access.tokens import Role
-from ..audit import AuditEntry, AuditPage
-from ..monitor.history import TimeBucket
-from ..monitor.poller import ChangeEvent, TransactionChange
-from ..monitor.timelines import TimelineEvent
+from ..monitor.poller import ChangeEvent
 from .endpoints import (
     ACTION_ENDPOINTS,
     QUERY_ENDPOINTS,
     ActionEndpoint,
-    AuditQuery,
-    EmptyQuery,
     QueryEndpoint,
 )
-from .saga_overview import SagaCounts, SagaOverview
-from .sagas import BulkSagaRequest, SagaQuery, SendEventRequest, SkipRequest
-from .schemas import (
-    ActionResult,
-    Alert,
-    AttentionItem,
-    AttentionList,
-    AvailableAction,
-    BranchResponse,
-    CheckReportResponse,
-    CheckResponse,
-    LockList,
-    LockResponse,
-    LogStatus,
-    MemberList,
-    MemberResponse,
-    MemberSummary,
-    MemberWorkState,
-    Overview,
-    ParticipantSummary,
-    SagaListResponse,
-    SagaResponse,
-    TransactionPage,
-    TransactionResponse,
-    TransactionSummary,
-)
-from .search import SearchQuery
-from .transactions import ActionRequest, BulkTransactionRequest, ResolveRequest, TransactionQuery
 
 REF_TEMPLATE = "#/components/schemas/{name}"
-_REFERENCED_NAME = re.compile(r'(?<="#/components/schemas/)[^"]+')
 
 
 class ProblemDetails(msgspec.Struct, frozen=True):
@@ -80,82 +29,6 @@ class ProblemDetails(msgspec.Struct, frozen=True):
     status: int
     detail: str = ""
     next_step: str = ""
-
-
-PUBLISHED_NAMES: dict[type[Any], str] = {
-    NextActor: "Actor",
-    Alert: "Alert",
-    ActionRequest: "Ask",
-    BulkTransactionRequest: "AskMany",
-    BulkSagaRequest: "AskManySagas",
-    ResolveRequest: "AskResolve",
-    SendEventRequest: "AskSend",
-    SkipRequest: "AskSkip",
-    AuditPage: "AuditPage",
-    BranchResponse: "Branch",
-    BranchView: "BranchView",
-    BulkResult: "Bulk",
-    TransactionChange: "Change",
-    CheckResponse: "Checked",
-    IncidentChoice: "Choice",
-    ActionResult: "Done",
-    DrainOrder: "DrainOrder",
-    AuditEntry: "Entry",
-    EventLine: "EventLine",
-    Failure: "Failure",
-    FailingOperation: "FailingOperation",
-    SagaCounts: "SagaCounts",
-    SagaOverview: "SagaOverview",
-    Finding: "Finding",
-    Level: "Level",
-    TransactionSummary: "Listed",
-    LockView: "LockView",
-    LockList: "Locks",
-    LogStatus: "LogStatus",
-    MemberSummary: "Member",
-    MemberList: "Members",
-    TimelineEvent: "Moment",
-    AttentionItem: "Need",
-    AttentionList: "Needs",
-    ChangeEvent: "News",
-    NextTransactionAction: "Next",
-    EmptyQuery: "Nothing",
-    LockResponse: "OneLock",
-    MemberResponse: "OneMember",
-    AvailableAction: "Option",
-    Overview: "Overview",
-    ParticipantSummary: "Participant",
-    BulkItemResult: "Planned",
-    ProblemDetails: "ProblemDetails",
-    Relative: "Relative",
-    Role: "Role",
-    SagaResponse: "Saga",
-    SagaView: "SagaView",
-    SagaListResponse: "Sagas",
-    Said: "Said",
-    SearchMatch: "SearchMatch",
-    SearchQuery: "SearchQuery",
-    SearchResult: "SearchResult",
-    CheckReportResponse: "Settings",
-    BlockedSessionDetail: "ShownWaiter",
-    TimeBucket: "Span",
-    StepLine: "StepLine",
-    Timeline: "Timeline",
-    TransactionResponse: "Transaction",
-    TransactionPage: "Transactions",
-    Verdict: "Verdict",
-    LockWaiterView: "Waiting",
-    TransactionQuery: "Wanted",
-    AuditQuery: "WantedAudit",
-    SagaQuery: "WantedSagas",
-    StateFilter: "Which",
-    OperatorDecision: "Word",
-    TransactionViewState: "coordinator.operating.picture.State",
-    MemberWorkState: "coordinator.server.answers.Work",
-    SagaState: "saga.model.State",
-    StepWork: "saga.timeline.Work",
-}
-"""The schema name of each type. Generated clients use these names, so they must not change."""
 
 
 @cache
@@ -192,26 +65,16 @@ def _path(prefix: str, path: str) -> str:
 
 @cache
 def _schemas() -> tuple[dict[type[Any], dict[str, Any]], dict[str, Any]]:
-    """Return the reference to each type's schema, and the schemas by their published names."""
+    """Return the reference to each type's schema, and the schemas by name."""
     endpoints: list[QueryEndpoint | ActionEndpoint] = [*QUERY_ENDPOINTS, *ACTION_ENDPOINTS]
-    types: list[type[Any]] = [*PUBLISHED_NAMES]
+    types: list[type[Any]] = [ProblemDetails, ChangeEvent]
     types += [endpoint.response_type for endpoint in endpoints]
     types += [endpoint.request_type for endpoint in endpoints]
-    generated, components = msgspec.json.schema_components(types, ref_template=REF_TEMPLATE)
+    references, schemas = msgspec.json.schema_components(types, ref_template=REF_TEMPLATE)
     for action in ACTION_ENDPOINTS:
         for key in action.filters:
-            fields = components[action.request_type.__name__]["properties"]
+            fields = schemas[action.request_type.__name__]["properties"]
             fields[key] = _optional_schema(fields[key])
-    published: dict[str, str] = {}
-    for cls, reference in zip(types, generated, strict=True):
-        if name := PUBLISHED_NAMES.get(cls):
-            generated_name = reference["$ref"].rpartition("/")[2]
-            published[generated_name] = name
-            components[generated_name]["title"] = name.rpartition(".")[2]
-    renamed = {published.get(key, key): schema for key, schema in components.items()}
-    text = msgspec.json.encode([generated, renamed], order="deterministic").decode()
-    text = _REFERENCED_NAME.sub(lambda match: published.get(match[0], match[0]), text)
-    references, schemas = msgspec.json.decode(text)
     return dict(zip(types, references, strict=True)), schemas
 
 
@@ -268,7 +131,7 @@ _PROBLEM = {
 }
 _EVENTS = {
     "operationId": "events",
-    "summary": "Changes, as server-sent events named `changed`; their data is a `News`",
+    "summary": "Changes, as server-sent events named `changed`; their data is a `ChangeEvent`",
     "description": "Needs the role `reader`. The first event gives the present state.",
     "responses": {
         "200": {

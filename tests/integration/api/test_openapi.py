@@ -127,3 +127,10 @@ def test_openapi_document_is_complete(api: ApiHarness) -> None:
         if getattr(route, "path", "").startswith(API)
     }
     assert routes == {*response.json()["paths"], f"{API}/openapi.json"}
+
+
+def test_schemas_are_named_after_their_classes() -> None:
+    """If two classes share a name, msgspec adds their modules, which clients should not see."""
+    schemas = build_openapi_document(API)["components"]["schemas"]
+    assert [name for name, schema in schemas.items() if name != schema["title"]] == []
+    assert "ChangeEvent" in schemas  # only the summary of the event stream names it

@@ -265,8 +265,10 @@ async def test_api_and_dashboard_reject_blank_filter(server: ServerHarness, blan
             assert response.status_code == 400 and f"filter {name} is empty" in response.text
 
 
-def build_default_request(document: dict[str, Any], schema: str) -> dict[str, Any]:
+def build_default_request(document: dict[str, Any], path: str) -> dict[str, Any]:
     """Return what a generated client sends if its caller gives only the reason."""
+    body = document["paths"][f"/api/v1/{path}"]["post"]["requestBody"]
+    schema = body["content"]["application/json"]["schema"]["$ref"].rpartition("/")[2]
     fields = document["components"]["schemas"][schema]["properties"]
     return {name: field.get("default") for name, field in fields.items()} | {"reason": "why"}
 
@@ -275,8 +277,8 @@ async def test_generated_client_selects_nothing_with_its_defaults(server: Server
     surface = json.loads((Path(__file__).parents[2] / "released/0.9.0/surface.json").read_bytes())
     client = server.client(server.token(Role.RESOLVER))
     for document in (surface["daemon"]["api"], (await client.get("/api/v1/openapi.json")).json()):
-        for path, schema in (("transactions/abort", "AskMany"), ("sagas/cancel", "AskManySagas")):
-            request = build_default_request(document, schema)
+        for path in ("transactions/abort", "sagas/cancel"):
+            request = build_default_request(document, path)
             response = await client.post(f"/api/v1/{path}", json=request)
             assert response.status_code == 400 and "or omit it" in response.text
 
@@ -286,11 +288,11 @@ async def test_generated_client_may_send_null_for_unused_filters(
 ) -> None:
     client = server.client(server.token(Role.RESOLVER))
     document = (await client.get("/api/v1/openapi.json")).json()
-    for path, schema, chosen in (
-        ("transactions/abort", "AskMany", {"older_than": 60}),
-        ("sagas/cancel", "AskManySagas", {"error": "KeyError"}),
+    for path, chosen in (
+        ("transactions/abort", {"older_than": 60}),
+        ("sagas/cancel", {"error": "KeyError"}),
     ):
-        request = build_default_request(document, schema) | chosen
+        request = build_default_request(document, path) | chosen
         preview = await client.post(f"/api/v1/{path}", json=request)
         assert preview.status_code == 200, preview.text
         request["dry_run"] = False
