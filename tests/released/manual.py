@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -24,6 +25,17 @@ RECORDED_FILES = (
 """The programs, and the release's own tests of them, which hold the expected behaviour."""
 NOT_RECORDED = ("howto/page.py", "howto/test_examples.py")
 """Present tests import the first, and the second reads the log through internal names."""
+INTERNAL_NAMES = {
+    r'"sagas"\]\.engine\(\)': '"sagas"]._runtime.engine()',
+    r'"sagas"\]\.check\(\)': '"sagas"]._registry.check()',
+    r'(?<=coordinator)("\])?\.engine\(\)': r"\1._require_engine()",
+    r'"events"\]\.outbox\b': '"events"]._outbox',
+    r'"fetch_price"\]\.options\b': '"fetch_price"]._definition.options',
+    r"\bsyncpoint\.coordinator\.cli\b": "syncpoint._operations.cli",
+    r"\blose_answer\b": "lose_response",
+    r"\brefuse(?=[(,])": "vote_no",
+}
+"""Replacements for the names that the recorded tests use, but that the manual does not show."""
 PRESENT_DIRECTORIES = ("syncpoint", "coordinator", "participants", "saga", "operations", "tests")
 PRESENT_FILES = (
     "pyproject.toml",
@@ -47,7 +59,14 @@ def assemble_project(release: Path, parent: Path) -> Path:
         shutil.copytree(ROOT / name, folder / name, symlinks=True, ignore=_CACHES)
     for name in PRESENT_FILES:
         shutil.copy(ROOT / name, folder)
-    return unpack_data(folder, release, ARCHIVE)
+    unpack_data(folder, release, ARCHIVE)
+    for pattern in RECORDED_FILES:
+        for path in folder.glob(pattern) if pattern.startswith("tests/") else ():
+            text = path.read_text("utf-8")
+            for name, replacement in INTERNAL_NAMES.items():
+                text = re.sub(name, replacement, text)
+            path.write_text(text, "utf-8")
+    return folder
 
 
 def run_tests(project: Path, *arguments: str) -> subprocess.CompletedProcess[str]:

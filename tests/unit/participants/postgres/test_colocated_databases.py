@@ -14,7 +14,7 @@ def test_databases_on_one_server_are_grouped_but_clones_are_not() -> None:
             database.register(lambda name=name: servers[name])
 
     def colocated_pool_sizes(name: str) -> list[int]:
-        return sorted(database._pool_size for database in databases[name].group)
+        return sorted(database.pool_size for database in databases[name].group)
 
     assert [colocated_pool_sizes(name) for name in databases] == [[0, 1], [0, 1], [2], [3]]
     servers |= {"a": (7, 3), "b": (7, 3)}  # restarted
