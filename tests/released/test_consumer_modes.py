@@ -107,7 +107,7 @@ async def test_dead_letters_in_tables_of_0_8_0_are_retried(v0_8_0, broker, datab
         orders.query(printing._process.stdout.read())
     add_dead_letters(orders, [1, 2], "former")
     orders.query("UPDATE syncpoint_dead_letter SET partition = id - 1")
-    assert await ConsumingService(orders, name="former").events.outbox.create()  # adds the trigger
+    assert await ConsumingService(orders, name="former").events._outbox.create()  # adds the trigger
     async with ConsumingService(orders, name="former") as service:
         await request(service)
         async with service.running():

@@ -47,7 +47,7 @@ async def test_row_of_0_7_0_is_published_first_after_migration(
         await asyncio.to_thread(versions.run, v0_7_0, *program, cwd=tmp_path)
 
     await run_release("1")
-    assert await shop.events.outbox.create()
+    assert await shop.events._outbox.create()
     async with shop.coordinator:
         await shop.send(topic, [("key", 2), ("key", 3)])
         assert await shop.relay().once() == 3
