@@ -211,7 +211,7 @@ class SagaStarter:
         # A parent that waits for another service is unloaded, and its trace must outlast that.
         trace = tracing.get_saga_headers(name) if self._registry.has_remote_sagas else {}
         # Ids are scoped by service. The plain id is tried first, because other processes of the
-        # service may run an older release or have no name yet.
+        # service may have no name yet.
         for candidate in (requested_id, f"{requested_id}@{service}"):
             run = engine.clock.dated(RunId(engine.transactions.ids.generate()))
             await engine.transactions.retention.record(*SAGA_SETTINGS)
