@@ -173,4 +173,4 @@ class DaemonSlot(Slot):
 
     def _command(self) -> Sequence[str]:
         config = str(self._stage.folder / "syncpoint.toml")
-        return "coordinator", "serve", "--port", "0", "--config", config
+        return "syncpoint", "serve", "--port", "0", "--config", config
