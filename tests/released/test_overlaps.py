@@ -100,8 +100,9 @@ async def test_batched_attempt_equals_a_serial_order_beside_a_release(
 
 
 @pytest.mark.long
-async def test_upgrade_guide_finds_abort_that_0_6_0_overwrote(v0_6_0, database):
-    guide = (ROOT / "docs/operations/earlier-upgrades.md").read_text()
+async def test_troubleshooting_query_finds_abort_that_0_6_0_overwrote(v0_6_0, database):
+    page = (ROOT / "docs/operations/troubleshooting.md").read_text()
+    _, guide = page.split("### A commit overwrote an abort")
     query = re.search(r"```sql\n(.*?)```", guide, re.DOTALL)[1].replace("syncpoint.", f"{SCHEMA}.")
 
     async def find_damage():
