@@ -93,7 +93,7 @@ async def main():
         try:
             await order.with_id("o")()
         except (TransactionError, KeyError):
-            print((await sagas.handle("o").state()).name)
+            print((await sagas.handle("o").status()).name)
 
 asyncio.run(main())
 """

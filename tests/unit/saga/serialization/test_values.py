@@ -22,6 +22,7 @@ from syncpoint.coordinator.errors import (
     TransactionAborted,
     TransactionError,
 )
+from syncpoint.coordinator.values import stored
 from syncpoint.saga.replay.runner import to_cause, to_step_failure
 from syncpoint.saga.serialization.exceptions import DeclaredErrorCodec, safe_str
 from syncpoint.saga.serialization.signature import InstanceRegistry, RecordedFunction
@@ -183,7 +184,7 @@ async def place(order: Order, urgent: bool = False, *, to: Address | None = None
 def test_arguments_are_recorded_by_name() -> None:
     parameters = RecordedFunction(place, InstanceRegistry()).arguments_codec
     data, _ = parameters.encode((ORDER,), {"to": Address(street="Main")})
-    assert set(msgspec.json.decode(data)) == {"order", "urgent", "to"}
+    assert set(stored.parse(data)) == {"order", "urgent", "to"}
     assert parameters.decode(data) == ([ORDER, False], {"to": Address(street="Main")})
 
 
