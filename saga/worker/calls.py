@@ -12,18 +12,18 @@ from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.log.journal import SagaRun
 from syncpoint.coordinator.model import SagaStart
 
-from ...core.events import CallCompleted, CallDeferred, CallStep, CallWaiting, FenceStep
-from ...core.model import LOCK_STEP, OperationKind, StepAbandoned, StepId, StepMode
-from ...core.state import SagaJournalState
-from ...journal import codec
-from ...replay.context_variables import SagaContext
-from ...replay.runner import to_step_failure
-from ..child_sagas.child_waits import ChildWaits
-from ..concurrency.admission import Admission
-from ..row_waits import RowWaits
-from .commit_watch import RowWait
-from .executor import StepExecutor, StepUnavailable
-from .held_entry import HeldEntry
+from ..core.events import CallCompleted, CallDeferred, CallStep, CallWaiting, FenceStep
+from ..core.model import LOCK_STEP, OperationKind, StepAbandoned, StepId, StepMode
+from ..core.state import SagaJournalState
+from ..journal import codec
+from ..replay.context_variables import SagaContext
+from ..replay.runner import to_step_failure
+from .child_sagas.child_waits import ChildWaits
+from .concurrency.admission import Admission
+from .row_waits import RowWaits
+from .steps.commit_watch import RowWait
+from .steps.executor import StepExecutor, StepUnavailable
+from .steps.held_entry import HeldEntry
 
 
 class SagaCalls:
