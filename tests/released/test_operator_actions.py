@@ -83,7 +83,7 @@ async def release(result: None | Unknown) -> None:
     print("release", flush=True)
     os._exit(0)
 
-@sagas.saga
+@sagas.saga(errors=(KeyError,))
 async def order() -> None:
     await reserve()
     raise KeyError
