@@ -101,9 +101,9 @@ def parse_address(
     raise ConfigurationError(f"{subject} {problem}, as in {example}")
 
 
-def format_url(parameters: Mapping[str, str], scheme: str = "postgresql") -> str:
+def format_url(parameters: Mapping[str, str]) -> str:
     """Return a URL that `parse_address` parses into `parameters`. It includes the password."""
-    return f"{scheme}://?{urlencode(parameters, quote_via=quote)}"
+    return f"postgresql://?{urlencode(parameters, quote_via=quote)}"
 
 
 def format_conninfo(parameters: Mapping[str, object]) -> str:

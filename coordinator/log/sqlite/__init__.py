@@ -15,6 +15,5 @@ cannot be detected.
 from __future__ import annotations
 
 from .log import SQLiteLog
-from .writer import Statistics
 
-__all__ = ["SQLiteLog", "Statistics"]
+__all__ = ["SQLiteLog"]

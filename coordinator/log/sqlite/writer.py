@@ -440,19 +440,8 @@ class SQLiteWriter:
                 total, copied = self._connection.wal_checkpoint("main")
             finally:
                 self._lock.release()
-        except apsw.Error as error:
-            reason = self._handle_error(error)
-            message = "{path}: {reason}"
-            emit(
-                logger,
-                logging.WARNING,
-                "no-checkpoint",
-                message,
-                path=str(self.path),
-                reason=reason,
-            )
-            return
         except Exception as error:
+            reason = self._handle_error(error) if isinstance(error, apsw.Error) else str(error)
             message = "{path}: no checkpoint: {reason}"
             emit(
                 logger,
@@ -460,7 +449,7 @@ class SQLiteWriter:
                 "no-checkpoint",
                 message,
                 path=str(self.path),
-                reason=str(error),
+                reason=reason,
             )
             return  # the next checkpoint catches up
         self._frames = 0
