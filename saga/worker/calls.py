@@ -5,17 +5,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Set
 from contextlib import contextmanager
+from dataclasses import dataclass
 
 from syncpoint.coordinator import tracing
 from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.log.journal import SagaRun
-from syncpoint.coordinator.model import SagaStart
+from syncpoint.coordinator.model import SagaStart, TransactionId
 
 from ..core.events import CallCompleted, CallDeferred, CallStep, CallWaiting, FenceStep
 from ..core.model import LOCK_STEP, OperationKind, StepAbandoned, StepId, StepMode
 from ..core.state import SagaJournalState
-from ..journal import codec
 from ..replay.context_variables import SagaContext
 from ..replay.runner import to_step_failure
 from .child_sagas.child_waits import ChildWaits
@@ -26,6 +26,7 @@ from .steps.executor import StepExecutor, StepUnavailable
 from .steps.held_entry import HeldEntry
 
 
+@dataclass(eq=False, repr=False)
 class SagaCalls:
     """The calls of one driver. Used on the coordinator's event loop.
 
@@ -41,33 +42,23 @@ class SagaCalls:
         committed: The latest transactional step that this driver has seen commit.
     """
 
-    def __init__(
-        self,
-        start: SagaStart,
-        body: codec.SagaStartRecord,
-        context: SagaContext,
-        trace: tracing.SagaSpan,
-        *,
-        transactions: TransactionEngine,
-        executor: StepExecutor,
-        child_waits: ChildWaits,
-        row_waits: RowWaits,
-    ) -> None:
+    _start: SagaStart
+    starting_commit: TransactionId | None
+    _context: SagaContext
+    _trace: tracing.SagaSpan
+    _transactions: TransactionEngine
+    _executor: StepExecutor
+    _child_waits: ChildWaits
+    row_waits: RowWaits
+
+    def __post_init__(self) -> None:
         self.running: dict[StepId, tuple[CallStep, asyncio.Task[None]]] = {}
         self.admissions: dict[StepId, Admission] = {}
-        self.starting_commit = body.after
         self.hold: asyncio.Event | None = None
         self.failing: dict[StepId, frozenset[str]] = {}
         self.stalled: tuple[tuple[StepId, OperationKind], ...] = ()
         self.released_steps: Set[StepId] = frozenset()
         self.committed: StepId | None = None
-        self.row_waits = row_waits
-        self._start = start
-        self._context = context
-        self._trace = trace
-        self._transactions = transactions
-        self._executor = executor
-        self._child_waits = child_waits
         self._is_closed = False
 
     def list_awaited_children(self) -> list[SagaRun]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from dataclasses import dataclass
 from functools import partial
 
 from syncpoint.coordinator.engine.engine import TransactionEngine
@@ -46,6 +47,7 @@ RECOUNT_DELAY_FACTOR = 100
 """The same factor, without a limit, for counting the waiting sagas that are unloaded."""
 
 
+@dataclass(eq=False, repr=False)
 class SagaCensusJob:
     """Counts the unfinished sagas of `functions`, if metrics are exported.
 
@@ -53,26 +55,18 @@ class SagaCensusJob:
     Its older counts would otherwise hide the current ones when the gauges are aggregated.
     """
 
-    def __init__(
-        self,
-        transactions: TransactionEngine,
-        functions: Collection[str],
-        journal: Journal,
-        clock: WorkerClock,
-        election: WorkerElection,
-        capacity: SagaCapacity,
-        describe: Callable[[], SagaWorker],
-    ) -> None:
-        self._engine = transactions
-        self._functions = functions
-        self._journal = journal
-        self._clock = clock
-        self._election = election
-        self._capacity = capacity
-        self._describe = describe
-        self._stats = transactions.stats.sagas
-        self._loop_time = bind_clock(transactions.loop)
-        self._job = ElectedJob(transactions.duties, "saga-census", self._list_duties)
+    _engine: TransactionEngine
+    _functions: Collection[str]
+    _journal: Journal
+    _clock: WorkerClock
+    _election: WorkerElection
+    _capacity: SagaCapacity
+    _describe: Callable[[], SagaWorker]
+
+    def __post_init__(self) -> None:
+        self._stats = self._engine.stats.sagas
+        self._loop_time = bind_clock(self._engine.loop)
+        self._job = ElectedJob(self._engine.duties, "saga-census", self._list_duties)
         self._monitor = SagaMonitor()
         self._cursor = QueueCursor()
         self._waiting: list[UnloadedCount] = []

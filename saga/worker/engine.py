@@ -42,8 +42,10 @@ from .concurrency.thread_pool import SagaThreadPool
 from .discovery.blocks import BlockedSagas
 from .discovery.claims import QueueClaimer
 from .discovery.fitness import WorkerFitness
+from .discovery.head_starts import HeadStartSearch
 from .discovery.inputs import InputValidator
 from .discovery.pacing import QueuePacer
+from .discovery.passing import PassingSearch
 from .discovery.queue import WorkQueue
 from .discovery.scanner import SagaScanner
 from .discovery.scheduler import Scheduler
@@ -98,10 +100,10 @@ class SagaEngine:
             registry,
             journal,
             clock,
-            capacity=capacity,
-            threads=threads,
-            row_waits=row_waits,
-            on_wait_ended=lambda run: self.queue.on_wait_ended(run),
+            capacity,
+            threads,
+            row_waits,
+            lambda run: self.queue.on_wait_ended(run),
         )
         self.child_waits = ChildWaits(
             transactions, journal, clock, tasks, drivers, lambda saga: self.takeovers.load(saga)
@@ -145,13 +147,14 @@ class SagaEngine:
             self.drive,
         )
         self.deliveries = EventDeliveries(transactions, journal, clock, tasks, takeovers)
+        passing_search = PassingSearch(
+            transactions, registry, journal, clock, tasks, election, drivers, capacity, queue
+        )
         self.claimer = QueueClaimer(
             transactions,
             registry,
             journal,
             clock,
-            tasks,
-            election,
             drivers,
             capacity,
             fitness,
@@ -159,6 +162,10 @@ class SagaEngine:
             queue,
             takeovers,
             self._inputs,
+            HeadStartSearch(
+                transactions, registry.functions.keys(), journal, clock, election, queue
+            ),
+            passing_search,
             self.drive,
         )
         self.scanner = SagaScanner(

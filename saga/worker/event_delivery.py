@@ -12,6 +12,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 
 import msgspec
 
@@ -45,6 +46,7 @@ class Recipient(msgspec.Struct, array_like=True, frozen=True):
     events: tuple[EventSent, ...] = ()
 
 
+@dataclass(eq=False, repr=False)
 class EventDeliveries:
     """Makes deliveries for one engine.
 
@@ -52,19 +54,13 @@ class EventDeliveries:
     its rows are visible. From then on, this process's later events follow it.
     """
 
-    def __init__(
-        self,
-        transactions: TransactionEngine,
-        journal: Journal,
-        clock: WorkerClock,
-        tasks: WorkerTasks,
-        takeovers: SagaTakeovers,
-    ) -> None:
-        self._engine = transactions
-        self._journal = journal
-        self._clock = clock
-        self._tasks = tasks
-        self._takeovers = takeovers
+    _engine: TransactionEngine
+    _journal: Journal
+    _clock: WorkerClock
+    _tasks: WorkerTasks
+    _takeovers: SagaTakeovers
+
+    def __post_init__(self) -> None:
         self._held: dict[TransactionId, tuple[RunId, set[RunId]]] = {}
         """The run and the recipients of each held delivery, oldest first."""
         self._visible: set[TransactionId] = set()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 
 from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.errors import LogFull, LogUnavailable, PayloadCodecError, ProtocolError
@@ -24,6 +25,7 @@ Proposal = tuple[JournalEntry, bytes]
 """An entry and its encoded form."""
 
 
+@dataclass(eq=False, repr=False)
 class JournalWriter:
     """The requests of one driver to the log. The driver repeats those that fail.
 
@@ -31,21 +33,15 @@ class JournalWriter:
         token: Identifies the entries of this period of ownership.
     """
 
-    def __init__(
-        self,
-        start: SagaStart,
-        transactions: TransactionEngine,
-        journal: Journal,
-        clock: WorkerClock,
-        child_waits: ChildWaits,
-    ) -> None:
+    _start: SagaStart
+    _transactions: TransactionEngine
+    _journal: Journal
+    _clock: WorkerClock
+    _child_waits: ChildWaits
+
+    def __post_init__(self) -> None:
         self.token = WriterToken(secrets.token_hex(8))
-        self._start = start
-        self._run = start.run
-        self._transactions = transactions
-        self._journal = journal
-        self._clock = clock
-        self._child_waits = child_waits
+        self._run = self._start.run
         self._is_new = False
         self._started: asyncio.Future[SagaStart] | None = None  # set until the start is confirmed
         self._unchanged = -1, 0.0

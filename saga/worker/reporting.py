@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.log.journal import Journal, SagaRun
@@ -23,34 +24,27 @@ from .park_logging import log_parked
 from .stats import SagaRecorder
 
 
+@dataclass(eq=False, repr=False)
 class SagaReporter:
-    """Reports the inputs of one driver, whose entries carry `token`.
+    """Reports the inputs of one driver, whose entries carry `_token`.
 
-    `on_misconfigured` gets the saga function's name, and a configuration error that has parked it.
+    `_on_misconfigured` gets the saga function's name and a configuration error that has parked it.
     """
 
-    def __init__(
-        self,
-        start: SagaStart,
-        saga: SagaDefinition,
-        function: EvictableFunction,
-        state: SagaJournalState,
-        token: WriterToken,
-        started_ms: int,
-        *,
-        transactions: TransactionEngine,
-        journal: Journal,
-        on_misconfigured: Callable[[str, BaseException], None],
-    ) -> None:
-        self._start = start
-        self._saga = saga
-        self._function = function
-        self._state = state
-        self._token = token
-        self._transactions = transactions
-        self._journal = journal
-        self._on_misconfigured = on_misconfigured
-        self._stats = SagaRecorder(transactions.stats.sagas, saga.name, token, started_ms)
+    _start: SagaStart
+    _saga: SagaDefinition
+    _function: EvictableFunction
+    _state: SagaJournalState
+    _token: WriterToken
+    _started_ms: int
+    _transactions: TransactionEngine
+    _journal: Journal
+    _on_misconfigured: Callable[[str, BaseException], None]
+
+    def __post_init__(self) -> None:
+        self._stats = SagaRecorder(
+            self._transactions.stats.sagas, self._saga.name, self._token, self._started_ms
+        )
         self._has_reported_bug = False
         self._reported_entry = -1
         """The number of the last entry whose parks were logged. A poll may post it again."""

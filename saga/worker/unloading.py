@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from dataclasses import dataclass
 
 from syncpoint.coordinator.log.journal import Journal
 from syncpoint.coordinator.model import RunId, TransactionId, id_time_ms
@@ -37,26 +38,17 @@ def is_old_enough_to_unload(run: RunId, now_ms: int) -> bool:
     return now_ms - id_time_ms(TransactionId(run)) > 1000 * UNLOAD_AFTER
 
 
+@dataclass(eq=False, repr=False)
 class SagaUnloader:
     """Unloads the sagas of one engine."""
 
-    def __init__(
-        self,
-        journal: Journal,
-        clock: WorkerClock,
-        drivers: Mapping[RunId, SagaDriver],
-        watched: WatchList,
-        outcomes: OutcomeWaiters,
-        child_waits: ChildWaits,
-        backlogs: LimitBacklogs,
-    ) -> None:
-        self._journal = journal
-        self._clock = clock
-        self._drivers = drivers
-        self._watched = watched
-        self._outcomes = outcomes
-        self._child_waits = child_waits
-        self._backlogs = backlogs
+    _journal: Journal
+    _clock: WorkerClock
+    _drivers: Mapping[RunId, SagaDriver]
+    _watched: WatchList
+    _outcomes: OutcomeWaiters
+    _child_waits: ChildWaits
+    _backlogs: LimitBacklogs
 
     async def unload_idle(self) -> None:
         """Unload the sagas that have been idle for long, and the excess waiters of limits."""

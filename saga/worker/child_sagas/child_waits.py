@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Container, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 
 import msgspec
 
@@ -65,29 +66,24 @@ class _Wait(msgspec.Struct):
     """The child's run and final event, once that is durable, if the child ended in this process."""
 
 
+@dataclass(eq=False, repr=False)
 class ChildWaits:
     """The calls of one worker that wait for a child. They keep neither saga in memory.
 
-    `driven` has the runs in this process, and `load` continues an unloaded saga here.
+    `_driven` has the runs in this process, and `_load` continues an unloaded saga here.
     """
 
-    def __init__(
-        self,
-        transactions: TransactionEngine,
-        journal: Journal,
-        clock: WorkerClock,
-        tasks: WorkerTasks,
-        driven: Container[RunId],
-        load: Callable[[str], Awaitable[None]],
-    ) -> None:
-        self._transactions = transactions
-        self._journal = journal
-        self._clock = clock
-        self._tasks = tasks
-        self._load = load
+    _transactions: TransactionEngine
+    _journal: Journal
+    _clock: WorkerClock
+    _tasks: WorkerTasks
+    _driven: Container[RunId]
+    _load: Callable[[str], Awaitable[None]]
+
+    def __post_init__(self) -> None:
         self._waits: dict[str, _Wait] = {}
-        self._polls = EntryPolls(journal, clock, driven)
-        self._ends = EndWakeups(transactions.wakeups, self._on_remote_end)
+        self._polls = EntryPolls(self._journal, self._clock, self._driven)
+        self._ends = EndWakeups(self._transactions.wakeups, self._on_remote_end)
 
     async def wait(
         self, child: str, on_idle: Callable[[], None], local: SagaRun | None = None

@@ -10,6 +10,7 @@ import asyncio
 import secrets
 from collections.abc import Awaitable, Callable, Mapping
 from contextvars import Context
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -59,37 +60,28 @@ MAX_POLL_INTERVAL = 1.0
 _STATES_WITHOUT_SKIPS = (SagaState.COMPLETED, SagaState.COMPENSATED)
 
 
+@dataclass(eq=False, repr=False)
 class ChildSupervisor:
     """Performs the I/O for the children of one saga, on the coordinator's event loop.
 
-    Args:
-        driver: The parent's driver.
-        retry: Calls a function until the resource with the given name responds.
-        on_error: Receives an unexpected exception.
-        drivers: The sagas in this process, among which a child may be.
+    Attributes:
+        _drivers: The sagas in this process, among which a child may be.
+        _driver: The parent's driver.
+        _retry: Calls a function until the resource with the given name responds.
+        _on_error: Receives an unexpected exception.
     """
 
-    def __init__(
-        self,
-        driver: SagaDriver,
-        retry: Callable[[str, Callable[[], Awaitable[None]]], Awaitable[None]],
-        on_error: Callable[[BaseException], None],
-        *,
-        transactions: TransactionEngine,
-        journal: Journal,
-        clock: WorkerClock,
-        outcomes: OutcomeWaiters,
-        drivers: Mapping[RunId, SagaDriver],
-    ) -> None:
-        self.parent = driver.start
-        self._driver = driver
-        self._transactions = transactions
-        self._journal = journal
-        self._clock = clock
-        self._outcomes = outcomes
-        self._drivers = drivers
-        self._retry = retry
-        self._on_error = on_error
+    _transactions: TransactionEngine
+    _journal: Journal
+    _clock: WorkerClock
+    _outcomes: OutcomeWaiters
+    _drivers: Mapping[RunId, SagaDriver]
+    _driver: SagaDriver
+    _retry: Callable[[str, Callable[[], Awaitable[None]]], Awaitable[None]]
+    _on_error: Callable[[BaseException], None]
+
+    def __post_init__(self) -> None:
+        self.parent = self._driver.start
         self._linking: dict[asyncio.Future[bool], ChildLinked] = {}
         self._stopping: dict[ChildKey, asyncio.Task[None]] = {}
         self._remote_calls: dict[str, RemoteCallHistory] = {}

@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING
@@ -55,6 +56,7 @@ RESERVATION_SECONDS = 1.0
 """A step that uses no database for this long loses its slot: it may be waiting for another step."""
 
 
+@dataclass(eq=False, repr=False)
 class Admission:
     """Acquires and holds the resources of one call. Used on the coordinator's event loop.
 
@@ -66,32 +68,21 @@ class Admission:
         thread: The thread of a synchronous function.
     """
 
-    def __init__(
-        self,
-        driver: SagaDriver,
-        call: CallStep,
-        *,
-        transactions: TransactionEngine,
-        clock: WorkerClock,
-        limiter: StepLimiter,
-        capacity: SagaCapacity,
-        threads: SagaThreadPool,
-        row_waits: RowWaits,
-        on_wait_ended: Callable[[RunId], None],
-    ) -> None:
-        self.driver = driver
-        self.call = call
+    driver: SagaDriver
+    call: CallStep
+    _transactions: TransactionEngine
+    _clock: WorkerClock
+    _limiter: StepLimiter
+    _capacity: SagaCapacity
+    _threads: SagaThreadPool
+    _row_waits: RowWaits
+    _on_wait_ended: Callable[[RunId], None]
+
+    def __post_init__(self) -> None:
         self.queue: LimitQueue | None = None
         self.is_noted = False
         self.is_admitted = False
         self.thread: StepThread | None = None
-        self._transactions = transactions
-        self._clock = clock
-        self._limiter = limiter
-        self._capacity = capacity
-        self._threads = threads
-        self._row_waits = row_waits
-        self._on_wait_ended = on_wait_ended
         self._is_backing_off = False
         self._is_reported = False
         self._is_urgent = False

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from itertools import islice
 from math import inf, log2
 
@@ -29,8 +30,6 @@ from ..clock import WorkerClock
 from ..concurrency.backlog import MAX_KEY_WAITERS
 from ..concurrency.capacity import SagaCapacity
 from ..driver import SagaDriver
-from ..election import WorkerElection
-from ..tasks import WorkerTasks
 from .fitness import WorkerFitness
 from .head_starts import HeadStartSearch
 from .inputs import InputValidator
@@ -52,44 +51,26 @@ UNSHARED_SAGAS = 4
 """The sagas that the first elected process runs regardless of rank, while no other one polls."""
 
 
+@dataclass(eq=False, repr=False)
 class QueueClaimer:
     """Chooses, claims and starts due sagas for one engine."""
 
-    def __init__(
-        self,
-        transactions: TransactionEngine,
-        registry: SagaRegistry,
-        journal: Journal,
-        clock: WorkerClock,
-        tasks: WorkerTasks,
-        election: WorkerElection,
-        drivers: Mapping[RunId, SagaDriver],
-        capacity: SagaCapacity,
-        fitness: WorkerFitness,
-        pacer: QueuePacer,
-        queue: WorkQueue,
-        takeovers: SagaTakeovers,
-        inputs: InputValidator,
-        drive: Callable[[SagaRun, list[JournalEntry]], None],
-    ) -> None:
-        self._engine = transactions
-        self._registry = registry
-        self._journal = journal
-        self._clock = clock
-        self._drivers = drivers
-        self._capacity = capacity
-        self._fitness = fitness
-        self._pacer = pacer
-        self._queue = queue
-        self._takeovers = takeovers
-        self._inputs = inputs
-        self._drive = drive
-        self.head_starts = HeadStartSearch(
-            transactions, registry.functions.keys(), journal, clock, election, queue
-        )
-        self._passing_search = PassingSearch(
-            transactions, registry, journal, clock, tasks, election, drivers, capacity, queue
-        )
+    _engine: TransactionEngine
+    _registry: SagaRegistry
+    _journal: Journal
+    _clock: WorkerClock
+    _drivers: Mapping[RunId, SagaDriver]
+    _capacity: SagaCapacity
+    _fitness: WorkerFitness
+    _pacer: QueuePacer
+    _queue: WorkQueue
+    _takeovers: SagaTakeovers
+    _inputs: InputValidator
+    head_starts: HeadStartSearch
+    _passing_search: PassingSearch
+    _drive: Callable[[SagaRun, list[JournalEntry]], None]
+
+    def __post_init__(self) -> None:
         self._seen_at: dict[RunId, float] = {}
         """When each listed saga was first left to another process."""
         self._members_read_at = -inf

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from dataclasses import dataclass
 from itertools import takewhile
 
 from syncpoint.coordinator.engine.engine import TransactionEngine
@@ -22,26 +23,21 @@ ADVANCE_LAG_MS = 100
 """How far the search stays behind the clock, since a due time is chosen before it is written."""
 
 
+@dataclass(eq=False, repr=False)
 class HeadStartSearch:
     """Finds the due sagas with a head start that a poll of the queue would reach too late."""
 
-    def __init__(
-        self,
-        transactions: TransactionEngine,
-        functions: Collection[str],
-        journal: Journal,
-        clock: WorkerClock,
-        election: WorkerElection,
-        queue: WorkQueue,
-    ) -> None:
-        self._engine = transactions
-        self._functions = functions
-        self._journal = journal
-        self._clock = clock
-        self._queue = queue
+    _engine: TransactionEngine
+    _functions: Collection[str]
+    _journal: Journal
+    _clock: WorkerClock
+    _election: WorkerElection
+    _queue: WorkQueue
+
+    def __post_init__(self) -> None:
         self._advanced_to_ms = WOKEN_AHEAD
         self._list_at = 0.0
-        self._job = election.create_job("saga-head-starts")
+        self._job = self._election.create_job("saga-head-starts")
 
     async def run(self) -> None:
         """Until cancelled, move sagas forward whose start time or timer came during a backlog."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 
 from syncpoint.coordinator.errors import LogUnavailable, TransactionError
 from syncpoint.coordinator.log.journal import Journal, SagaRun
@@ -22,22 +23,17 @@ from ..clock import WorkerClock
 from .watch_list import WatchList
 
 
+@dataclass(eq=False, repr=False)
 class InputValidator:
     """Turns plain input into the recorded arguments of a saga function."""
 
-    def __init__(
-        self,
-        registry: SagaRegistry,
-        journal: Journal,
-        clock: WorkerClock,
-        watched: WatchList,
-        drive: Callable[[SagaRun, list[JournalEntry]], None],
-    ) -> None:
-        self._registry = registry
-        self._journal = journal
-        self._clock = clock
-        self._watched = watched
-        self._drive = drive
+    _registry: SagaRegistry
+    _journal: Journal
+    _clock: WorkerClock
+    _watched: WatchList
+    _drive: Callable[[SagaRun, list[JournalEntry]], None]
+
+    def __post_init__(self) -> None:
         self._ignored: set[tuple[str, str]] = set()
         """The functions and names of the ignored arguments that have been reported."""
 

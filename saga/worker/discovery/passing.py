@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from itertools import islice
 from math import inf
 
@@ -36,31 +37,22 @@ STALLED_OVERDUE_MS = 60_000
 MAX_FOUND = 100
 
 
+@dataclass(eq=False, repr=False)
 class PassingSearch:
     """Lists due sagas of the functions that have few sagas in one worker's memory."""
 
-    def __init__(
-        self,
-        transactions: TransactionEngine,
-        registry: SagaRegistry,
-        journal: Journal,
-        clock: WorkerClock,
-        tasks: WorkerTasks,
-        election: WorkerElection,
-        drivers: Mapping[RunId, SagaDriver],
-        capacity: SagaCapacity,
-        queue: WorkQueue,
-    ) -> None:
-        self._engine = transactions
-        self._registry = registry
-        self._journal = journal
-        self._clock = clock
-        self._tasks = tasks
-        self._election = election
-        self._drivers = drivers
-        self._capacity = capacity
-        self._queue = queue
-        self._share = min(count_reserve(transactions.settings.saga_concurrency), MAX_FOUND)
+    _engine: TransactionEngine
+    _registry: SagaRegistry
+    _journal: Journal
+    _clock: WorkerClock
+    _tasks: WorkerTasks
+    _election: WorkerElection
+    _drivers: Mapping[RunId, SagaDriver]
+    _capacity: SagaCapacity
+    _queue: WorkQueue
+
+    def __post_init__(self) -> None:
+        self._share = min(count_reserve(self._engine.settings.saga_concurrency), MAX_FOUND)
         self._found: list[SagaRun] = []
         self._search_at = 0.0
         self._releases = 0

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
 from hashlib import blake2b
 from itertools import dropwhile
@@ -59,34 +60,23 @@ LATE_WRITE_MS = 2_000
 PASSED_DUE_TIMES = PASSED_ON, WOKEN_AHEAD
 
 
+@dataclass(eq=False, repr=False)
 class WorkQueue:
     """One engine's view of the queue: which sagas it can run, and how many it has room for."""
 
-    def __init__(
-        self,
-        transactions: TransactionEngine,
-        registry: SagaRegistry,
-        journal: Journal,
-        clock: WorkerClock,
-        drivers: Mapping[RunId, SagaDriver],
-        capacity: SagaCapacity,
-        blocked: BlockedSagas,
-        fitness: WorkerFitness,
-        pacer: QueuePacer,
-        backlogs: LimitBacklogs,
-        drive: Callable[[SagaRun, list[JournalEntry]], None],
-    ) -> None:
-        self._engine = transactions
-        self._registry = registry
-        self._journal = journal
-        self._clock = clock
-        self._drivers = drivers
-        self._capacity = capacity
-        self._blocked = blocked
-        self._fitness = fitness
-        self._pacer = pacer
-        self._drive = drive
-        self.backlogs = backlogs
+    _engine: TransactionEngine
+    _registry: SagaRegistry
+    _journal: Journal
+    _clock: WorkerClock
+    _drivers: Mapping[RunId, SagaDriver]
+    _capacity: SagaCapacity
+    _blocked: BlockedSagas
+    _fitness: WorkerFitness
+    _pacer: QueuePacer
+    backlogs: LimitBacklogs
+    _drive: Callable[[SagaRun, list[JournalEntry]], None]
+
+    def __post_init__(self) -> None:
         self.starting: set[RunId] = set()
         """Claimed sagas that have no driver yet."""
         self.passing: set[RunId] = set()

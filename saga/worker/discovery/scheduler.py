@@ -18,6 +18,7 @@ import logging
 import math
 import secrets
 import zlib
+from dataclasses import dataclass
 from itertools import chain, count
 
 import msgspec
@@ -65,31 +66,24 @@ A later one cannot, because deadlines and the purge of barrier rows count from t
 """
 
 
+@dataclass(eq=False, repr=False)
 class Scheduler:
     """Runs the schedules of one saga engine."""
 
-    def __init__(
-        self,
-        transactions: TransactionEngine,
-        registry: SagaRegistry,
-        payloads: Payloads,
-        journal: Journal,
-        clock: WorkerClock,
-        election: WorkerElection,
-        takeovers: SagaTakeovers,
-    ) -> None:
-        self._engine = transactions
-        self._registry = registry
-        self._payloads = payloads
-        self._journal = journal
-        self._clock = clock
-        self._election = election
-        self._takeovers = takeovers
-        self._registers = RegisterSpace(transactions.log, SPACE)
+    _engine: TransactionEngine
+    _registry: SagaRegistry
+    _payloads: Payloads
+    _journal: Journal
+    _clock: WorkerClock
+    _election: WorkerElection
+    _takeovers: SagaTakeovers
+
+    def __post_init__(self) -> None:
+        self._registers = RegisterSpace(self._engine.log, SPACE)
         self._schedules: dict[str, LocalSchedule] = {}
-        self._seen = transactions.duties.changes
+        self._seen = self._engine.duties.changes
         self._wake_ms = math.inf
-        self._job = ElectedJob(transactions.duties, "schedules", self._list_duties)
+        self._job = ElectedJob(self._engine.duties, "schedules", self._list_duties)
         self._salt = ""
         self._ticked_ms = 0
         self._standby_since_ms = 0

@@ -11,6 +11,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
@@ -70,22 +71,18 @@ _suspects: WeakKeyDictionary[object, dict[RunId, _Suspect]] = WeakKeyDictionary(
 """The suspects of each coordinator. Its engines share their trials, since they crash together."""
 
 
+@dataclass(eq=False, repr=False)
 class ParkedTimers:
     """Enqueues the sagas with a parked step whose timer is nearly due."""
 
-    def __init__(
-        self,
-        functions: Collection[str],
-        journal: Journal,
-        clock: WorkerClock,
-        election: WorkerElection,
-        queue: WorkQueue,
-    ) -> None:
-        self._functions = functions
-        self._journal = journal
-        self._clock = clock
-        self._queue = queue
-        self._job = election.create_job("saga-parked-timers")
+    _functions: Collection[str]
+    _journal: Journal
+    _clock: WorkerClock
+    _election: WorkerElection
+    _queue: WorkQueue
+
+    def __post_init__(self) -> None:
+        self._job = self._election.create_job("saga-parked-timers")
         self._has_succeeded = False
 
     async def run(self) -> None:
@@ -106,39 +103,27 @@ class ParkedTimers:
         self._has_succeeded = True
 
 
+@dataclass(eq=False, repr=False)
 class SagaTakeovers:
     """Takes over sagas for one engine."""
 
-    def __init__(
-        self,
-        transactions: TransactionEngine,
-        registry: SagaRegistry,
-        journal: Journal,
-        clock: WorkerClock,
-        tasks: WorkerTasks,
-        election: WorkerElection,
-        drivers: Mapping[RunId, SagaDriver],
-        watched: WatchList,
-        blocked: BlockedSagas,
-        fitness: WorkerFitness,
-        queue: WorkQueue,
-        drive: Callable[[SagaRun, list[JournalEntry]], None],
-    ) -> None:
-        self._engine = transactions
-        self._registry = registry
-        self._journal = journal
-        self._clock = clock
-        self._tasks = tasks
-        self._election = election
-        self._drivers = drivers
-        self._watched = watched
-        self._blocked = blocked
-        self._fitness = fitness
-        self._queue = queue
-        self._drive = drive
+    _engine: TransactionEngine
+    _registry: SagaRegistry
+    _journal: Journal
+    _clock: WorkerClock
+    _tasks: WorkerTasks
+    _election: WorkerElection
+    _drivers: Mapping[RunId, SagaDriver]
+    _watched: WatchList
+    _blocked: BlockedSagas
+    _fitness: WorkerFitness
+    _queue: WorkQueue
+    _drive: Callable[[SagaRun, list[JournalEntry]], None]
+
+    def __post_init__(self) -> None:
         self.missing_steps: set[str] = set()
         """The recorded steps for whose lack this process has left a saga."""
-        self._suspects = _suspects.setdefault(transactions, {})
+        self._suspects = _suspects.setdefault(self._engine, {})
 
     def take_over(
         self,

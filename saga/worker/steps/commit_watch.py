@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextvars import Context
+from dataclasses import dataclass
 from typing import Any
 
 from syncpoint.coordinator.model import TransactionId
@@ -25,20 +26,16 @@ RowWait = Callable[[TransactionId], Coroutine[Any, Any, None]]
 """Returns once the rows of a committed attempt are visible, and records a long wait."""
 
 
+@dataclass(eq=False, repr=False)
 class CommitWatch:
     """Watches one attempt. Create it in the task of the call, and close it when the call ends."""
 
-    def __init__(
-        self,
-        row_waits: RowWaits,
-        context: StepContext,
-        wait_for_rows: RowWait,
-        update_idle: Callable[[], None],
-    ) -> None:
-        self._row_waits = row_waits
-        self._update_idle = update_idle
-        self._context = context
-        self._wait_for_rows = wait_for_rows
+    _row_waits: RowWaits
+    _context: StepContext
+    _wait_for_rows: RowWait
+    _update_idle: Callable[[], None]
+
+    def __post_init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._timer = get_deadline_timer(self._loop)
         self._call = asyncio.current_task()
