@@ -20,6 +20,7 @@ last resource determines the outcome.
 from __future__ import annotations
 
 import re
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -28,7 +29,7 @@ from ..passwords import may_contain_password, redacted_repr
 from .url import URL_HINT, normalize_log_url
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import AsyncIterator, Callable
     from pathlib import Path
 
     from ..members.base import Heartbeat, Membership
@@ -84,6 +85,22 @@ def open_log(url: URLSource) -> tuple[Log, Membership]:
             f"a log of the kind {scheme}: is not built into this version: {URL_HINT}"
         )
     raise ConfigurationError(f"there is no log of the kind {scheme}: {URL_HINT}")
+
+
+@asynccontextmanager
+async def open_only_log(url: str) -> AsyncIterator[tuple[Log, Membership]]:
+    """Open a log for the block, without joining it or opening participants.
+
+    Raises:
+        ConfigurationError: The URL is invalid, or the log cannot be used.
+        LogUnavailable: The log cannot be reached.
+    """
+    log, members = open_log(url)
+    await log.open()
+    try:
+        yield log, members
+    finally:
+        await log.close()
 
 
 def require_log_file(url: str) -> None:

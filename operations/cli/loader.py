@@ -28,17 +28,15 @@ from syncpoint.coordinator.errors import (
     install_command,
     one_line,
 )
-from syncpoint.coordinator.log import get_log_file, open_log, require_log_file
+from syncpoint.coordinator.log import get_log_file, open_log, open_only_log, require_log_file
 from syncpoint.coordinator.log.base import Log
 from syncpoint.coordinator.log.kv.bootstrap import LogSealed
 from syncpoint.coordinator.log.registers import open_existing_log
 from syncpoint.coordinator.log.server_versions import tolerate_unsafe_servers
-from syncpoint.coordinator.members.base import Membership
 from syncpoint.coordinator.passwords import is_secret_address
 from syncpoint.coordinator.runtime.commands import complete_commands, set_invocation
 from syncpoint.saga.core.failing import FailureThreshold
 from syncpoint.saga.journal.envelopes import with_payload_codec
-from syncpoint.saga.journal.export import open_journal
 
 from ..admin.sagas import SagaReader
 from ..server.access.replication import SharedAccess, read_sealed_access, read_shared_access
@@ -316,17 +314,6 @@ def run_with_coordinator(
     return asyncio.run(run())
 
 
-@asynccontextmanager
-async def open_only_log(coordinator: Coordinator) -> AsyncIterator[tuple[Log, Membership]]:
-    """Open the coordinator's log for the block, without joining it or opening participants."""
-    log, members = open_log(coordinator.log_url)
-    await log.open()
-    try:
-        yield log, members
-    finally:
-        await log.close()
-
-
 def run_with_log(url: str, operation: LogOperation, timeout: float | None = None) -> None:
     """Run an operation on the log, unless the log does not exist. It is never created.
 
@@ -400,7 +387,7 @@ async def open_journals(coordinator: Coordinator) -> AsyncIterator[SagaReader]:
         ConfigurationError: The URL is invalid, or the log cannot be used.
         LogUnavailable: The log cannot be reached.
     """
-    async with open_journal(coordinator.log_url) as (log, members):
+    async with open_only_log(coordinator.log_url) as (log, members):
         journal = with_payload_codec(log, coordinator._payloads)
         yield SagaReader(
             journal, await members.alive(), FailureThreshold.from_settings(coordinator.settings)

@@ -12,6 +12,7 @@ from rich.table import Table
 
 from syncpoint._console import ExitCode, notify, print_json, print_line, print_table, stdout_console
 from syncpoint.coordinator.locks.acquire import check_name
+from syncpoint.coordinator.log import open_only_log
 from syncpoint.coordinator.runtime.commands import format_command
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.time_format import format_age
@@ -19,7 +20,7 @@ from syncpoint.coordinator.time_format import format_age
 from ..admin.locks import LockView, force_release, list_held_locks
 from ..admin.roles import Role
 from .auditing import audited, set_outcome
-from .loader import ConfigOptions, open_only_log
+from .loader import ConfigOptions
 from .options import CommonOptions, Reason, command
 from .schema import create_table, get_postgres_participant
 
@@ -35,7 +36,7 @@ def list_locks(options: CommonOptions) -> int:
     coordinator = options.load_with_existing_log()
 
     async def read() -> list[LockView]:
-        async with open_only_log(coordinator) as (log, members):
+        async with open_only_log(coordinator.log_url) as (log, members):
             return await list_held_locks(log, members)
 
     locks = asyncio.run(read())
@@ -74,7 +75,7 @@ def free(
     coordinator = options.load_with_existing_log()
 
     async def act() -> tuple[int, str]:
-        async with open_only_log(coordinator) as (log, members):
+        async with open_only_log(coordinator.log_url) as (log, members):
             locks = await list_held_locks(log, members)
             view = next((lock for lock in locks if lock.name == name), None)
             if view is None:

@@ -9,16 +9,14 @@ from __future__ import annotations
 import os
 import tempfile
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 
 import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.log import open_log, require_log_file
+from syncpoint.coordinator.log import open_only_log, require_log_file
 from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.journal import Journal
-from syncpoint.coordinator.members.base import Membership
 from syncpoint.coordinator.model import RunId
 from syncpoint.coordinator.runtime.scheduling import now_ms
 
@@ -48,26 +46,10 @@ class _ExportTrailer(msgspec.Struct, tag="end"):
     sagas: int
 
 
-@asynccontextmanager
-async def open_journal(log_url: str) -> AsyncIterator[tuple[Journal, Membership]]:
-    """Open a log without a coordinator, and so without its participants.
-
-    Raises:
-        ConfigurationError: The URL is invalid, or the log cannot be used.
-        LogUnavailable: The log cannot be reached.
-    """
-    log, members = open_log(log_url)
-    await log.open()
-    try:
-        yield log, members
-    finally:
-        await log.close()
-
-
 async def read_log(log_url: str) -> AsyncGenerator[StoredJournal, None]:
     """Yield the unfinished sagas of an existing log, as stored, without LRAs."""
     require_log_file(log_url)
-    async with open_journal(log_url) as (log, _):
+    async with open_only_log(log_url) as (log, _):
         async for journal in _read_unfinished(log):
             yield journal
 
