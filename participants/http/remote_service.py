@@ -232,7 +232,7 @@ class RemoteService:
         if may_be_outside:  # until the service confirms otherwise
             self._record_unknown_outcome(transaction, call, f"answered {status} without votes")
         try:
-            votes = self._read_votes(call, status, headers)
+            votes = self._read_votes(call, headers)
         except InvalidMessage as error:
             self._lost_calls.add(call.call)
             reason = f"{self.name} answered {status}, but {error}"
@@ -328,9 +328,7 @@ class RemoteService:
         self._header_arrives = self._header_arrives or result.carried
         return result
 
-    def _read_votes(
-        self, call: CallMessage, status: int, headers: Mapping[str, str]
-    ) -> VotesMessage:
+    def _read_votes(self, call: CallMessage, headers: Mapping[str, str]) -> VotesMessage:
         text = headers.get(VOTES_HEADER)
         if text is None:
             rejection = headers.get(REFUSED_HEADER)

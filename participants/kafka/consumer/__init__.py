@@ -16,8 +16,7 @@ A handler's work and the group's position commit in one transaction. In reading 
 
 from __future__ import annotations
 
-from .handlers import RecordHandler
 from .member import Consumer
 from .offsets import PositionLost
 
-__all__ = ["Consumer", "PositionLost", "RecordHandler"]
+__all__ = ["Consumer", "PositionLost"]

@@ -31,16 +31,6 @@ from .masking import mask_stored_error
 from .scheduling import run_together
 from .stored_errors import NO_CODEC, decode_error
 
-__all__ = [
-    "DeadLetterSummary",
-    "GroupStatus",
-    "PartitionStatus",
-    "add_failure_messages",
-    "has_tables",
-    "list_dead_letters",
-    "read_groups",
-]
-
 KAFKA_TIMEOUT = 7.0
 MAX_CONCURRENT_GROUPS = 4
 

@@ -170,7 +170,7 @@ class PostgresBranchCompleter:
                 # An earlier attempt may have committed it, but it may also have been rolled back by
                 # hand, or lost in a restore or a promotion.
                 await self.identify(connection)
-                return await self._resolve_missing_on_commit(connection, branch, token)
+                return await self._resolve_missing_on_commit(connection, token)
             self._raise_unless_done(response, reply, branch.xid)
             if reply.replication_unconfirmed:
                 votes.log_unconfirmed(self._name, branch.xid)
@@ -465,7 +465,7 @@ class PostgresBranchCompleter:
             return await connection.execute(statement)
 
     async def _resolve_missing_on_commit(
-        self, connection: ServerConnection, branch: Branch, token: PostgresBranchToken | None
+        self, connection: ServerConnection, token: PostgresBranchToken | None
     ) -> BranchOutcome:
         if token is None:
             return _hazard(
@@ -777,6 +777,3 @@ async def _had_no_effect(
         return reply.rows == ((str(state.snapshot_xmax),),) if reply.succeeded else None
 
     return await completer.query_until_known(token, xid, ask)
-
-
-BranchCompleter = PostgresBranchCompleter  # external benchmarks use this name
