@@ -286,7 +286,7 @@ class TestRecover:
     ) -> None:
         """A live process without heartbeats looks like a slow one until its timeout expires."""
         with config.open("a") as file:
-            file.write("\n[settings]\ntimeout = 0.5\ntimeout_max = 1.0\n")
+            file.write("\n[settings]\ntimeout = 0.5\nmax_timeout = 1.0\n")
         with stopped_at(*service(config, BEFORE_DECISION)):
             started = time.monotonic()
             assert main(["recover", "--config", str(config), "--wait", "60"]) == 0
