@@ -47,6 +47,11 @@ def is_exact(data: bytes) -> bool:
     return data.startswith((COMPATIBLE, EXACT))
 
 
+def normalize_prefix(data: bytes) -> bytes:
+    """Give exact JSON the prefix `EXACT`, so that its bytes compare equal to a new encoding."""
+    return EXACT + data.removeprefix(COMPATIBLE) if data.startswith(COMPATIBLE) else data
+
+
 def parse(data: bytes) -> Any:
     """Parse the JSON of any stored form. Raises `ValueError` if it is malformed."""
     return msgspec.json.decode(data.removeprefix(EXACT))

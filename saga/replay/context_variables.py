@@ -21,7 +21,7 @@ import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.runtime.log_setup import emit
-from syncpoint.coordinator.values.stored import secrets_and_extras
+from syncpoint.coordinator.values.stored import normalize_prefix, secrets_and_extras
 
 from ..core.model import ContextValue, StepId, StepStarted
 from ..serialization.values import MAX_VALUE_BYTES, RecordedValueCodec, SagaValueTooLarge, digest
@@ -244,7 +244,9 @@ class SagaContext:
         self._saga = saga
         self._recorded = recorded
         self._initial = {
-            name: entry.value for name, entry in recorded.items() if entry.value is not None
+            name: normalize_prefix(entry.value)
+            for name, entry in recorded.items()
+            if entry.value is not None
         }
         for name, entry in recorded.items():
             if entry.optional is not None and name in variables.declared:

@@ -13,15 +13,16 @@ import pytest
 from asgiref.local import Local
 from opentelemetry import baggage
 from opentelemetry import context as otel_context
-from pydantic import SecretStr
+from pydantic import BaseModel, SecretStr
 
 from syncpoint import Coordinator, SagaCompensated, Sagas, Unknown
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.participants.orm.sqlalchemy import savepoints
-from syncpoint.saga.core.model import StepPolicy, StepStarted
+from syncpoint.saga.core.model import ContextValue, StepId, StepPolicy, StepStarted
 from syncpoint.saga.journal.retention import build_tombstone
 from syncpoint.saga.journal.store import find_run
 from syncpoint.saga.replay.context_variables import ContextVariables, SagaContext
+from syncpoint.saga.serialization.values import MAX_VALUE_BYTES
 from syncpoint.testing import FAST_SETTINGS, Memory, check_replay
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
@@ -443,3 +444,19 @@ async def test_default_decimal_context_is_not_recorded():
     with decimal.localcontext() as context:
         context.flags[decimal.Inexact] = True
         assert variables.record("invoice") == {}
+
+
+class Account(BaseModel):
+    name: str
+
+
+@pytest.mark.parametrize("prefix", [b" ", b"v2:"])
+async def test_unchanged_value_with_either_prefix_does_not_count_for_a_step(prefix):
+    account = ContextVar("account")
+    sagas = Billing(declare=False).sagas
+    sagas.context_variable(account, Account)
+    recorded = {"account": ContextValue(prefix + b'{"name":"acme"}', None)}
+    saga_context = SagaContext(sagas._registry.context_variables, "invoice", recorded)
+    context = saga_context.create()
+    assert context[account] == Account(name="acme")
+    assert saga_context.capture(StepId("charge"), bytes(MAX_VALUE_BYTES), context) == b""
