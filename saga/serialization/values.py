@@ -405,17 +405,14 @@ class InputArguments(bytes):
 class ArgumentsCodec:
     """Codec for a function's arguments, which are recorded together as one JSON object.
 
-    `name` identifies the function in messages. The first `skip` parameters, such as `self`, are not
-    recorded.
+    `name` identifies the function in messages.
     """
 
-    def __init__(
-        self, signature: inspect.Signature, name: str, hints: Mapping[str, Any], skip: int = 0
-    ) -> None:
+    def __init__(self, signature: inspect.Signature, name: str, hints: Mapping[str, Any]) -> None:
         """Raise `ConfigurationError` naming a parameter that cannot be recorded."""
         self.name = name
-        self.parameters = tuple(signature.parameters.values())[skip:]
-        self._signature = signature.replace(parameters=self.parameters)
+        self.parameters = tuple(signature.parameters.values())
+        self._signature = signature
         self._positional = [
             parameter.name
             for parameter in self.parameters

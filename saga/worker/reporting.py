@@ -11,6 +11,7 @@ from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.model import SagaStart
 from syncpoint.coordinator.runtime.log_setup import MaskedTraceback
 
+from ..core.entries import is_function_park
 from ..core.events import EntryRecorded, FunctionRaised, SagaInput
 from ..core.failing import find_undoing_failure
 from ..core.model import CancellationRaised, JournalEntry, SagaCompensating, SagaParked, WriterToken
@@ -93,7 +94,7 @@ class SagaReporter:
         function = self._function
         if not isinstance(raised := function.outcome, FunctionRaised):
             return
-        is_parked = any(isinstance(e, SagaParked) and e.step is None for e in entry.events)
+        is_parked = any(map(is_function_park, entry.events))
         is_recorded = is_parked or is_undone
         if raised.is_undeclared and is_recorded and not self._has_reported_bug:
             self._has_reported_bug = True
