@@ -5,8 +5,8 @@ a transaction. Their waits can leave too little time for the rest, and they woul
 So the transaction tells them how much earlier than its deadline their part must end.
 
 As in `overload.py`, that takes evidence: a transaction of the same function must have missed its
-deadline after a long wait. The estimate is time that was really spent, so it fails no burst that
-would finish.
+deadline after a long wait. The time that it spent afterwards may have been a single stall, so the
+estimate expires unless further transactions need about as much.
 """
 
 from __future__ import annotations
@@ -19,6 +19,10 @@ import msgspec
 from .overload import QueueWait
 
 _DECAY_WINDOW = 32
+_LIFETIME_BUDGETS = 2
+"""An estimate lasts for this many times the time that was left when its stage began."""
+_CONFIRMING_FRACTION = 0.5
+"""A transaction that spends this part of an estimate renews it."""
 
 
 class Stage(msgspec.Struct):
@@ -35,10 +39,13 @@ class LaterWork:
 
     def __init__(self) -> None:
         self._seconds: dict[tuple[str, str, int], float] = {}
+        self._expires_at: dict[tuple[str, str, int], float] = {}
 
     def get_seconds(self, stage: Stage) -> float:
         """Return the seconds to leave after a stage, which are 0 until a deadline was missed."""
-        return self._seconds.get(stage.key, 0.0)
+        if stage.started < self._expires_at.get(stage.key, -inf):
+            return self._seconds[stage.key]
+        return 0.0
 
     def note_end(
         self, stages: Iterable[Stage], deadline: float, now: float, *, is_complete: bool
@@ -49,6 +56,8 @@ class LaterWork:
             spent = min(now, deadline) - stage.ended
             if now >= deadline:
                 if spent > known and QueueWait("", stage.started, deadline).is_long(stage.ended):
-                    self._seconds[stage.key] = spent
+                    known = self._seconds[stage.key] = spent
             elif is_complete and 0 <= spent < known:
                 self._seconds[stage.key] = known + (spent - known) / _DECAY_WINDOW
+            if known and spent >= _CONFIRMING_FRACTION * known:
+                self._expires_at[stage.key] = now + _LIFETIME_BUDGETS * (deadline - stage.started)

@@ -202,6 +202,22 @@ async def test_bursts_with_work_after_the_call_commit_before_and_after_an_overlo
     await asyncio.gather(*(pay() for _ in range(count)))
 
 
+@pytest.mark.parametrize("is_idle", [True, False])
+async def test_burst_commits_some_time_after_one_stall_that_followed_a_call(deployment, is_idle):
+    pay = deployment.caller.transactional(timeout=TIMEOUT)(deployment.pay)
+    deployment.seconds = 0.25 * TIMEOUT
+    deployment.draw_seconds_after = lambda: 2 * TIMEOUT
+    with pytest.raises(TransactionAborted):
+        await pay()
+    deployment.seconds = 0.1
+    deployment.draw_seconds_after = lambda: 0
+    for _ in range(4):
+        await asyncio.sleep(TIMEOUT / 2)
+        if not is_idle:
+            await pay()
+    await asyncio.gather(*(pay() for _ in range(round(0.8 * TIMEOUT * deployment.capacity))))
+
+
 async def test_callers_recover_from_a_stall_after_the_call(deployment):
     clock = asyncio.get_running_loop().time
     stalled_until = clock() + 8
