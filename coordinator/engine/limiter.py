@@ -121,7 +121,7 @@ class ConcurrencyLimiter:
         self._holders: dict[ConcurrencySlot, None] = {}
         self._active = 0
         self._lent = 0
-        self._arriving = 0
+        self._arriving: Counter[str] = Counter()
         self._borrowers: set[ConcurrencySlot] = set()
         self._lock = threading.Lock()  # `busy` and `idle` are called from any thread
         self._queue = _SlotQueue()
@@ -277,7 +277,7 @@ class ConcurrencyLimiter:
         now = self.clock()
         wait = QueueWait(function, now, now + budget)
         overload = self.rule.find(wait, now)
-        ahead = self._queue.count(function) + self._arriving
+        ahead = self._queue.count(function) + self._arriving[function]
         if overload is None or not ahead or background_workload.get():
             return None
         # One more, so that an arrival that passes here is rarely rejected by `acquire`.
@@ -286,21 +286,23 @@ class ConcurrencyLimiter:
         return self._note_rejection(wait, overload)
 
     @contextmanager
-    def count_arrival(self) -> Iterator[None]:
+    def count_arrival(self, function: str) -> Iterator[None]:
         """Count a thread as a waiter while it waits for the event loop, which may lag."""
         with self._lock:
-            self._arriving += 1
+            self._arriving[function] += 1
         try:
             yield
         finally:
             with self._lock:
-                self._arriving -= 1
+                self._arriving[function] -= 1
+                if not self._arriving[function]:
+                    del self._arriving[function]
 
     def _has_room(self, arrival: QueueWait, overload: Overload, ahead: int) -> bool:
         # If even the last waiter has waited too long, the whole backlog yields to an arrival.
         last = self._queue.last_waits.get(arrival.workload)
         if last is not None and overload.is_stale(last, arrival.started):
-            ahead = self._arriving
+            ahead = self._arriving[arrival.workload]
         held = countOf(self._iter_held(), arrival.workload)
         return overload.has_room(arrival, ahead, held)
 

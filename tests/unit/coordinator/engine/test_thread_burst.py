@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor, as_completed
+from contextlib import suppress
 from itertools import islice
 
-from syncpoint import Coordinator, Overloaded
+import pytest
+
+from syncpoint import AlreadyDecided, Coordinator, Overloaded
 from syncpoint.coordinator.engine.overload import QueueWait
 from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.participants.memory import Memory
@@ -64,3 +67,37 @@ async def test_threads_are_rejected_while_the_event_loop_of_an_overloaded_proces
                 await asyncio.gather(*map(asyncio.wrap_future, calls), return_exceptions=True)
     assert all(isinstance(call.exception(), Overloaded) for call in first)
     assert any(call.exception() is None for call in calls)
+
+
+@pytest.mark.parametrize(("name", "key"), [("report", None), ("pay", "order-1")])
+async def test_threads_that_wait_for_no_slot_of_a_function_do_not_get_it_rejected(
+    name: str, key: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    timeout = 30
+    coordinator = Coordinator("memory:", cluster="shop", participants=[PooledStore("store")])
+    arrived = threading.Semaphore(0)
+    run = coordinator.blocking.run
+
+    def note_arrival(*args):
+        arrived.release()
+        return run(*args)
+
+    def begin_other() -> None:
+        with suppress(AlreadyDecided), coordinator.blocking.transaction(name=name, key=key):
+            pass
+
+    async with coordinator:
+        monkeypatch.setattr(coordinator.blocking, "run", note_arrival)
+        limiter = coordinator._require_engine().limiter
+        now = limiter.clock()
+        limiter.rule.note_failure(QueueWait("pay", now - 300, now), now)
+        limiter.rule.note_service("pay", timeout / 4, now)
+        with ThreadPoolExecutor(4) as threads:
+            others = [threads.submit(begin_other) for _ in range(4)]
+            try:
+                # This blocks the event loop.
+                assert all(arrived.acquire(timeout=30) for _ in others)
+                async with coordinator.transaction(name="pay", timeout=timeout):
+                    pass
+            finally:
+                await asyncio.gather(*map(asyncio.wrap_future, others))
