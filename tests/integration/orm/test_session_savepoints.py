@@ -106,6 +106,27 @@ async def test_enlisted_session_aborts_when_closed_after_a_failed_flush(app):
         await app.run(work)
 
 
+@on("psycopg")
+@pytest.mark.filterwarnings("ignore:Session's state has been changed on a non-active transaction")
+@pytest.mark.parametrize("adds_more", [False, True])
+async def test_return_aborts_with_changes_made_after_a_failed_flush(app, adds_more):
+    def work(session):
+        session.add(Note(id=1))
+        with suppress(IntegrityError):
+            session.flush()
+        if adds_more:
+            session.add(Note(id=2))
+
+    def request():
+        with app.sessions(**SETTING) as session, session.begin():
+            app.call(partial(work, session), attempts=1)
+
+    await app.run(partial(save, app, 1))
+    with pytest.raises(TransactionAborted, match="uncommitted") if adds_more else nullcontext():
+        await app.outside(request)
+    assert app.stored == [1]
+
+
 @on("psycopg", "asyncpg", among=["psycopg", "asyncpg", "psycopg2"])
 async def test_rollback_keeps_the_fence_and_settings_of_the_branch(app):
     state = (

@@ -758,6 +758,8 @@ class Frame:
         transaction = self.transaction
         for handle in transaction.handles | transaction.unenlisted:
             if handle in transaction.handles and self.commits_by_itself(handle):
+                if handle.is_broken and handle.list_effects(State.PENDING):  # it cannot flush them
+                    self.model.grounds.add(Ground.UNFLUSHED)
                 continue
             if any(each.frame.is_late for each in handle.list_effects(State.SENT)):
                 self.model.grounds.add(Ground.UNFLUSHED)  # its task's flush may be unfinished
