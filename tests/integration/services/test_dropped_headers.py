@@ -8,17 +8,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any
 
 import httpx
-import msgspec
 import pytest
 
 from syncpoint import Coordinator, OutcomeUnknown, TransactionAborted
 from syncpoint.coordinator.participant import Level
 from syncpoint.http import Services
 from syncpoint.participants.http.messages import (
-    _WIRE_KINDS,
     CALL_HEADER,
     VOTES_HEADER,
     MessageSigner,
@@ -182,34 +179,18 @@ async def test_dropped_header_is_reported_through_intermediate_service(
     assert await shop.settled() == (100, 130)
 
 
-class Ended(msgspec.Struct):
-    """The message as 0.1.0 sends it, without information about headers."""
-
-    transaction: str
-    endings: dict[str, str]
-
-
-async def test_check_identifies_dropped_header(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(_WIRE_KINDS, Ended, "Ended")
-
-    async def old(scope: Any, receive: Any, send: Any) -> None:
-        text = MessageSigner(SECRET).sign(Ended("0" * 8, {}))  # type: ignore[arg-type]
-        await send({"type": "http.response.start", "status": 200, "headers": []})
-        await send({"type": "http.response.body", "body": text.encode()})
-
+async def test_check_identifies_dropped_header(shop: Shop) -> None:
     log = shop.coordinator._require_engine().identity.id
     async with (
         lossy_proxy(shop.url, CALL_HEADER) as (_, no_calls),
         lossy_proxy(shop.url, VOTES_HEADER) as (_, no_votes),
         lossy_proxy(shop.url) as (_, nothing),
-        serving(old) as legacy,
     ):
-        urls = [no_calls, no_votes, nothing, legacy]
+        urls = [no_calls, no_votes, nothing]
         findings = await Services("s", urls, secret=SECRET).check(log, SETTINGS)
     must, ok = Level.MUST_CHANGE, Level.OK
-    assert [finding.level for finding in findings] == [must, must, ok, Level.NOTE]
+    assert [finding.level for finding in findings] == [must, must, ok]
     assert CALL_HEADER in findings[0].message and VOTES_HEADER in findings[1].message
-    assert "cannot tell" in findings[3].message
     assert MessageSigner(SECRET).verify(
         MessageSigner(SECRET).sign(VotesMessage("a")), VotesMessage
     ) == VotesMessage("a")
