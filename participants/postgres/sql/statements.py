@@ -585,9 +585,6 @@ def has_canary(xid: Xid) -> str:
     return f"current_setting('syncpoint.branch', true) = '{format_gid(xid)}'"
 
 
-has_marker = has_canary  # external benchmarks use this name
-
-
 def can_record_decision(may_write: str) -> bytes:
     """Build the query, run inside a branch, for whether its commit can record the decision.
 
