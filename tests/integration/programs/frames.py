@@ -610,6 +610,7 @@ class Frame:
         except BaseException as error:
             savepoint.is_rolled_back = has_begun
             is_cancelled = not isinstance(error, Exception)
+            self.transaction.has_cancelled_statement |= is_cancelled  # perhaps its rollback
             raise
         finally:
             self.transaction.open_savepoints -= 1

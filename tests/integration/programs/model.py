@@ -16,7 +16,7 @@ import threading
 from collections import Counter
 
 from psycopg.transaction import OutOfOrderTransactionNesting
-from sqlalchemy.exc import DBAPIError, InvalidRequestError
+from sqlalchemy.exc import InvalidRequestError, StatementError
 
 from . import errors, syntax
 from .effects import (
@@ -80,7 +80,7 @@ class Model:
             if self._is_puzzling(error, frame):
                 kind = f"puzzling {errors.summarize(error)}"
                 self.disagree(kind, f"statement {node.number} raised {error!r}")
-                if isinstance(error, DBAPIError):
+                if isinstance(error, StatementError):
                     frame.transaction.driver_errors.append(self.disagreements[-1])
             if errors.reports_lost_changes(error):
                 self._forfeit_early_changes()
