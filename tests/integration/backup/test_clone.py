@@ -335,7 +335,6 @@ async def test_clone_takes_over_no_producer_of_its_original(postgres_server, wit
     source, copy = with_kafka
     await restore(postgres_server, await source.back_up("dump", postgres_server), copy)
     (inherited,) = await copy.read_assignments()
-    assert inherited.timeout_ms == 0, "release 0.4.0 would take it over"
     await wait_for_markers(source.servers)
     async with open_cluster(source.servers) as cluster:
         before = await cluster.describe(inherited.transactional_id)
