@@ -442,11 +442,12 @@ def test_unreadable_description_is_empty(data):
 def test_service_defaults_and_is_shared_with_sagas(monkeypatch, tmp_path):
     monkeypatch.setenv("OTEL_SERVICE_NAME", "traced")
     coordinator = Coordinator("memory:", cluster="c")
-    assert (coordinator.service, Sagas(coordinator).services.name) == ("traced", "")
+    assert (coordinator.service, Sagas(coordinator)._registry.services.name) == ("traced", "")
     Sagas(coordinator, service="orders")
     assert coordinator.service == "orders"
     (tmp_path / "s.toml").write_text('cluster = "c"\nlog = "memory:"\nservice = "billing"\n')
-    assert Sagas(Coordinator.from_config(tmp_path / "s.toml")).services.name == "billing"
+    sagas = Sagas(Coordinator.from_config(tmp_path / "s.toml"))
+    assert sagas._registry.services.name == "billing"
 
 
 @pytest.mark.parametrize(

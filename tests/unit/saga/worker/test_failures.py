@@ -108,7 +108,7 @@ async def test_log_records_location_of_step_failure(
         await shop.place_order(Order("ada"))
     locations = {vars(record)["what"]: vars(record).get("place", "") for record in caplog.records}
     assert "ordering.py" in locations["failed"] and locations["failed"].endswith(" do")
-    assert "ordering.py" in locations["raised"] and locations["raised"].endswith(" call_step")
+    assert "ordering.py" in locations["raised"] and locations["raised"].endswith(" decode_step")
     assert "price" not in caplog.text
 
 
