@@ -16,7 +16,6 @@ from syncpoint import (
     AlreadyDecided,
     ConfigurationError,
     Coordinator,
-    IdempotencyKeyConflict,
     Sagas,
     TransactionAborted,
 )
@@ -176,7 +175,7 @@ async def test_key_of_other_service_becomes_dead_letter(orders):
             pass
         async with service.running(handle, attempts=1):
             await until(lambda: orders.query(DEAD_LETTERS))
-    assert orders.query(DEAD_LETTERS) == [(IdempotencyKeyConflict.__name__,)]
+    assert orders.query(DEAD_LETTERS) == [("AnotherRequest",)]
 
 
 async def invert(data):
