@@ -35,7 +35,7 @@ async def test_create_returns_false_after_losing_race(database, kind):
         else:
             await shop.ledger.open(binding())
             stack.push_async_callback(shop.ledger.close)
-            create = getattr(shop.ledger, kind).create
+            create = (shop.ledger._fences if kind == "fences" else shop.ledger.barriers).create
         with psycopg.connect(database) as rival:
             rival.execute(ORDERED_DEFINITION.create_sql if kind == "outbox" else table.CREATE)
             creating = asyncio.create_task(create())
