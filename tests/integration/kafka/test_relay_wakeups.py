@@ -195,6 +195,8 @@ async def test_rows_arrive_while_the_server_refuses_the_listener(start, log, top
 
     monkeypatch.setattr(StoreSession, "open", record)
     async with start(f"postgresql://{role}:x@{log.partition('@')[2]}") as (sender, publisher):
+        # A subscription would cancel a listener that is still using the log's connection.
+        await until_woken(sender, publisher)
         query(log, f"ALTER ROLE {role} NOLOGIN")  # its open connections remain
         publisher.coordinator._require_engine().wakeups.subscribe("needs a new connection", print)
         await until(lambda: len(refusals) >= 2)
