@@ -216,7 +216,7 @@ def skip_before_commit_callbacks():
 def reuse_session_connection():
     """Plant a bug by which a session's later record precedes a SAVEPOINT that it has deferred."""
     # Workers of recorded releases import this module too.
-    from syncpoint.participants.kafka.outbox.sending.sessions import SQLAlchemyCaller
+    from syncpoint.participants.postgres.sending.sessions import SQLAlchemyCaller
 
     connect = SQLAlchemyCaller._connect
 
@@ -232,7 +232,7 @@ def reuse_session_connection():
 
 def skip_joined_sends():
     """Plant a bug by which `send(connection=...)` stores nothing in a global transaction."""
-    from syncpoint.participants.kafka.outbox.sending.sender import ConnectionSender
+    from syncpoint.participants.kafka.outbox.sender import ConnectionSender
 
     send = ConnectionSender.send_blocking
     ConnectionSender.send_blocking = lambda *arguments: current() or send(*arguments)
@@ -240,14 +240,14 @@ def skip_joined_sends():
 
 def forget_sent_records():
     """Plant a bug by which a session closes or commits without regard to its record."""
-    from syncpoint.participants.kafka.outbox.sending import sessions
+    from syncpoint.participants.postgres.sending import sessions
 
     sessions.track_record = lambda *_: None
 
 
 def send_through_reader():
     """Plant a bug by which a routing session is asked for the bind of a read."""
-    from syncpoint.participants.kafka.outbox.sending import sessions
+    from syncpoint.participants.postgres.sending import sessions
 
     forget_sent_records()  # or the commit would be refused
     sessions.get_write_bind = lambda session, _: session.get_bind()
@@ -255,14 +255,14 @@ def send_through_reader():
 
 def accept_any_outbox():
     """Plant a bug by which a record goes to whichever outbox its connection finds."""
-    from syncpoint.participants.kafka.outbox.location import OutboxLocation
+    from syncpoint.participants.postgres.sending.location import OutboxLocation
 
     OutboxLocation.insert = lambda _, target, insert: target.execute(insert)
 
 
 def ignore_alias_of_signal():
     """Plant a bug by which a receiver may send on another alias than that of its row."""
-    from syncpoint.participants.kafka.outbox.sending.connections import DjangoCaller
+    from syncpoint.participants.postgres.sending.connections import DjangoCaller
 
     DjangoCaller._require_alias_of_signal = lambda _: None
 

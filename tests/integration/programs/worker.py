@@ -36,7 +36,7 @@ PRELOADED = (
     "syncpoint.coordinator.log.postgresql",
     "syncpoint.coordinator.members.kv",
     "syncpoint.participants.http.pooled_transports",
-    "syncpoint.participants.kafka.outbox.sending.sessions",
+    "syncpoint.participants.postgres.sending.sessions",
     "syncpoint.participants.orm.django.connections",
     "syncpoint.participants.orm.sqlalchemy.auto_enlist",
     "syncpoint.participants.orm.sqlalchemy.explicit_enlist",

@@ -32,7 +32,7 @@ def number_plain_rows_at_insert() -> None:
         return outbox.build_insert(participant, topic, partition, records)
 
     patch(
-        "syncpoint.participants.kafka.outbox.sending.sender.build_insert", build_unordered
+        "syncpoint.participants.kafka.outbox.sender.build_insert", build_unordered
     ).start()
 
 

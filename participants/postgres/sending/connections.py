@@ -19,14 +19,14 @@ from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.schema.interface import SchemaTarget
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
-from ....orm.interface import get_django_alias, unwrap_proxy
-from ....postgres.participant import PostgreSQL
-from ....postgres.sql.parameters import bind_parameters
-from ..location import Insert
-from ..relay_signal import UNCOMMITTED
+from ...kafka.outbox.relay_signal import UNCOMMITTED
+from ...orm.interface import get_django_alias, unwrap_proxy
+from ..participant import PostgreSQL
+from ..sql.parameters import bind_parameters
+from .location import Insert
 
 if TYPE_CHECKING:
-    from ..outbox import Outbox
+    from ...kafka.outbox.outbox import Outbox
 
 _RAW_CURSORS = (psycopg.RawCursor, psycopg.AsyncRawCursor)
 
@@ -165,7 +165,7 @@ class DjangoCaller(CallerConnection):
             raise
 
     def wake_relay(self) -> None:
-        from ....orm.django.testing import is_in_test_case
+        from ...orm.django.testing import is_in_test_case
 
         connection = self._given
         if not (connection.in_atomic_block and connection.commit_on_exit):
@@ -174,7 +174,7 @@ class DjangoCaller(CallerConnection):
             connection.on_commit(self._outbox.signal.wake)
 
     def has_address(self, address: SchemaTarget) -> bool:
-        from ....orm.django.testing import has_test_database
+        from ...orm.django.testing import has_test_database
 
         connection = self._given
         alias = get_django_alias(self._outbox.database)

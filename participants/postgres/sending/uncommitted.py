@@ -21,10 +21,10 @@ from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.runtime.asyncio_compat import mark_coroutine_function
 from syncpoint.coordinator.runtime.log_setup import emit
 
-from ....orm.sqlalchemy import sqlalchemy_compat
-from ....orm.sqlalchemy.scope import guards
-from ....orm.sqlalchemy.sqlalchemy_compat import list_connections, list_session_connections
-from ....orm.sqlalchemy.state import ORMConnectionState
+from ...orm.sqlalchemy import sqlalchemy_compat
+from ...orm.sqlalchemy.scope import guards
+from ...orm.sqlalchemy.sqlalchemy_compat import list_connections, list_session_connections
+from ...orm.sqlalchemy.state import ORMConnectionState
 
 logger = logging.getLogger("syncpoint.kafka")
 

@@ -23,10 +23,10 @@ from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.runtime.loop_thread import LoopThread
 from syncpoint.coordinator.schema.interface import SchemaTarget
 
-from .table import TABLE
+from ...kafka.outbox.table import TABLE
 
 if TYPE_CHECKING:
-    from .outbox import Outbox
+    from ...kafka.outbox.outbox import Outbox
 
 Insert = tuple[str, Sequence[Any]]
 _Execute = Callable[[str, Sequence[Any]], Any]

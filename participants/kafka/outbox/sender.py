@@ -17,14 +17,12 @@ from syncpoint.coordinator.runtime.frames import find_call_site
 from syncpoint.coordinator.transaction import context
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
-from ....local.adapters import is_instance
-from ....local.connections import run_blocking
-from ....orm import is_from_package
-from ....orm.interface import run_coroutine, unwrap_proxy
-from ....orm.watched_databases import LIBRARY_PACKAGES
-from ..insert import build_insert, split_records
-from ..outbox import Outbox, OutboxSend, SendFuture, complete_future
-from .connections import (
+from ...local.adapters import is_instance
+from ...local.connections import run_blocking
+from ...orm import is_from_package
+from ...orm.interface import run_coroutine, unwrap_proxy
+from ...orm.watched_databases import LIBRARY_PACKAGES
+from ...postgres.sending.connections import (
     AsyncpgCaller,
     AsyncPsycopgCaller,
     CallerConnection,
@@ -32,6 +30,8 @@ from .connections import (
     Psycopg2Caller,
     PsycopgCaller,
 )
+from .insert import build_insert, split_records
+from .outbox import Outbox, OutboxSend, SendFuture, complete_future
 
 _CLASSES: tuple[tuple[str, str, type[CallerConnection]], ...] = (
     ("django.db.backends.base.base", "BaseDatabaseWrapper", DjangoCaller),
@@ -139,7 +139,7 @@ class ConnectionSender:
             if is_instance(unwrap_proxy(connection), module, name):
                 return caller_class
         if is_from_package(connection, "sqlalchemy"):
-            from .sessions import find_sqlalchemy_class
+            from ...postgres.sending.sessions import find_sqlalchemy_class
 
             if found := find_sqlalchemy_class(connection):
                 return found

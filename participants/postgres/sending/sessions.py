@@ -15,12 +15,11 @@ from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.schema.interface import SchemaTarget
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
-from ....local.adapters import is_instance
-from ....orm.sqlalchemy.auto_enlist import join_connection
-from ....orm.sqlalchemy.scope import other_transaction_error
-from ....orm.sqlalchemy.sqlalchemy_compat import get_write_bind, list_model_binds
-from ..location import Insert
-from ..table import TABLE
+from ...kafka.outbox.table import TABLE
+from ...local.adapters import is_instance
+from ...orm.sqlalchemy.auto_enlist import join_connection
+from ...orm.sqlalchemy.scope import other_transaction_error
+from ...orm.sqlalchemy.sqlalchemy_compat import get_write_bind, list_model_binds
 from .connections import (
     CallerConnection,
     bind_binary,
@@ -28,12 +27,13 @@ from .connections import (
     find_branch_owner,
     is_connected_to,
 )
+from .location import Insert
 from .uncommitted import track_record
 
 if TYPE_CHECKING:
-    from ....orm.sqlalchemy.enlisted_connection import ConnectionGuard
-    from ..outbox import Outbox
-    from ..relay_signal import RelaySignal
+    from ...kafka.outbox.outbox import Outbox
+    from ...kafka.outbox.relay_signal import RelaySignal
+    from ...orm.sqlalchemy.enlisted_connection import ConnectionGuard
 
 _T = TypeVar("_T")
 _ASYNCIO = "sqlalchemy.ext.asyncio"
