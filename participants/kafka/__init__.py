@@ -5,7 +5,7 @@ The steps below follow one record in mode `outbox`. In the other modes, `send()`
 `importlinter.toml` lists the layers of this package. `embedded/` runs brokers for tests.
 
 **1. It is stored.** `participant.Kafka.send` passes it to `outbox.outbox.Outbox`, which inserts a
-row in the transaction's database branch. With `connection=`, `outbox/sending/` inserts it on the
+row in the transaction's database branch. With `connection=`, `outbox.sender` inserts it on the
 caller's connection instead. No broker is contacted. `outbox.relay_signal` wakes a relay.
 
 **2. A relay chooses it.** `relay.rounds.Relay` takes the outbox's advisory lock, and reads the

@@ -31,6 +31,10 @@ class RelaySignal:
         for wake in self.relays:
             wake(kind)
 
+    def wake_before_commit(self) -> None:
+        """Wake the relays of this process for a row whose commit will not be announced."""
+        self.wake(UNCOMMITTED)
+
     def wake_at_end(self, transaction: RunningTransaction) -> None:
         """After the commit, wake the relays of this process, or else those of others."""
         self._wakeups = transaction.engine.wakeups

@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import psycopg
 from psycopg.pq import TransactionStatus
@@ -19,15 +19,11 @@ from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.schema.interface import SchemaTarget
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
-from ...kafka.outbox.relay_signal import UNCOMMITTED
 from ...orm.interface import get_django_alias, unwrap_proxy
-from ..participant import PostgreSQL
 from ..sql.parameters import bind_parameters
-from .location import Insert
+from .table import CommitSignal, Insert, OutboxTable
 
-if TYPE_CHECKING:
-    from ...kafka.outbox.outbox import Outbox
-
+WRITE_BOTH = "write the rows and {words.verb} the {words.item}"
 _RAW_CURSORS = (psycopg.RawCursor, psycopg.AsyncRawCursor)
 
 
@@ -41,7 +37,7 @@ class CallerConnection(ABC):
     runs_in_greenlet = False
     """True for the synchronous object that SQLAlchemy gives to an async engine's listeners."""
 
-    def __init__(self, given: Any, outbox: Outbox) -> None:
+    def __init__(self, given: Any, outbox: OutboxTable) -> None:
         self._given = given
         self._outbox = outbox
 
@@ -78,18 +74,20 @@ class CallerConnection(ABC):
         row: Sequence[Any] = (await self.fetch(query))[0]
         return row
 
-    def wake_relay(self) -> None:
-        """Wake this process's relay after the commit, or now if the object has no hook for that."""
-        self._outbox.signal.wake(UNCOMMITTED)
+    def wake_reader(self, signal: CommitSignal) -> None:
+        """Send the signal after the commit, or now if the object has no hook for that."""
+        signal.wake_before_commit()
 
-    def has_address(self, address: SchemaTarget) -> bool:
-        """Return True if the object is known to have connected to this address."""
+    def has_address(self, database: object, address: SchemaTarget) -> bool:
+        """Return True if the object is known to have connected to this participant's address."""
         return is_connected_to(self._given, address)
 
     def _autocommit_error(self, problem: str, fix: str) -> TransactionError:
+        """`fix` may refer to the attributes of `Wording`, as `{words.item}`."""
+        words = self._outbox.wording
         return TransactionError(
-            f"{self._outbox.name}: connection {problem}, so the record would commit without the "
-            f"rows that it describes. Fix: {fix}"
+            f"{self._outbox.name}: connection {problem}, so the {words.item} would commit without "
+            f"the rows that it describes. Fix: {fix.format(words=words)}"
         )
 
     def _vendor_error(self, vendor: str) -> ConfigurationError:
@@ -102,7 +100,7 @@ class CallerConnection(ABC):
 class DjangoCaller(CallerConnection):
     """`django.db.connection`, or an item of `django.db.connections`."""
 
-    def __init__(self, given: Any, outbox: Outbox) -> None:
+    def __init__(self, given: Any, outbox: OutboxTable) -> None:
         super().__init__(given, outbox)
         if given.vendor != "postgresql":
             raise self._vendor_error(given.vendor)
@@ -120,7 +118,7 @@ class DjangoCaller(CallerConnection):
         if not connection.in_atomic_block and connection.get_autocommit():
             using = "" if connection.alias == "default" else f"using={connection.alias!r}"
             fix = (
-                f"write the rows and send the record inside `with transaction.atomic({using})`. "
+                f"{WRITE_BOTH} inside `with transaction.atomic({using})`. "
                 "For a signal receiver, put that block around the call of save()"
             )
             raise self._autocommit_error("is outside atomic()", fix)
@@ -130,11 +128,12 @@ class DjangoCaller(CallerConnection):
 
         alias = self._given.alias
         if (using := find_signal_alias()) not in (None, alias):
+            words = self._outbox.wording
             raise TransactionError(
                 f"{self._outbox.name}: connection has the alias {alias!r}, but the signal is for a "
-                f"row in {using!r}, so the record would not share that row's commit or rollback. "
-                "Fix: pass connections[using], and send with a Kafka participant whose outbox is "
-                "in that database; or use a global transaction for both databases"
+                f"row in {using!r}, so the {words.item} would not share that row's commit or "
+                f"rollback. Fix: pass connections[using], and {words.other_database_fix} that "
+                "database; or use a global transaction for both databases"
             )
 
     async def fetch_row(self, query: str) -> Sequence[Any]:
@@ -164,20 +163,20 @@ class DjangoCaller(CallerConnection):
                 connection.set_rollback(True)
             raise
 
-    def wake_relay(self) -> None:
+    def wake_reader(self, signal: CommitSignal) -> None:
         from ...orm.django.testing import is_in_test_case
 
         connection = self._given
         if not (connection.in_atomic_block and connection.commit_on_exit):
-            super().wake_relay()  # a manual commit neither runs callbacks nor discards them
+            super().wake_reader(signal)  # a manual commit neither runs callbacks nor discards them
         elif not is_in_test_case(connection):  # it never commits, and may count its callbacks
-            connection.on_commit(self._outbox.signal.wake)
+            connection.on_commit(signal.wake)
 
-    def has_address(self, address: SchemaTarget) -> bool:
+    def has_address(self, database: object, address: SchemaTarget) -> bool:
         from ...orm.django.testing import has_test_database
 
         connection = self._given
-        alias = get_django_alias(self._outbox.database)
+        alias = get_django_alias(database)
         if alias is None and has_test_database(connection.settings_dict):
             return True  # the test runner does not change the URL of such a participant
         return alias == connection.alias or is_connected_to(connection.connection, address)
@@ -204,7 +203,7 @@ class _LibpqCaller(CallerConnection):
 class Psycopg2Caller(_LibpqCaller):
     """A connection of psycopg2."""
 
-    _fix = "set connection.autocommit = False, and commit after the rows and the record"
+    _fix = "set connection.autocommit = False, and commit after the rows and the {words.item}"
 
     async def fetch(self, query: str) -> Any:
         from psycopg2 import extensions
@@ -224,7 +223,7 @@ class Psycopg2Caller(_LibpqCaller):
 class PsycopgCaller(_LibpqCaller):
     """A `psycopg.Connection`."""
 
-    _fix = "write the rows and send the record inside `with connection.transaction()`"
+    _fix = f"{WRITE_BOTH} inside `with connection.transaction()`"
 
     async def _wait_for_results(self) -> None:
         if not self._given.pgconn.pipeline_status:
@@ -247,7 +246,7 @@ class AsyncPsycopgCaller(_LibpqCaller):
     """A `psycopg.AsyncConnection`."""
 
     is_async = True
-    _fix = "write the rows and send the record inside `async with connection.transaction()`"
+    _fix = f"{WRITE_BOTH} inside `async with connection.transaction()`"
 
     async def _wait_for_results(self) -> None:
         if self._given.pgconn.pipeline_status:
@@ -273,7 +272,7 @@ class AsyncpgCaller(CallerConnection):
 
     async def require_transaction(self) -> None:
         if not self._given.is_in_transaction():
-            fix = "write the rows and send the record inside `async with connection.transaction()`"
+            fix = f"{WRITE_BOTH} inside `async with connection.transaction()`"
             raise self._autocommit_error("is outside a transaction", fix)
 
     async def fetch(self, query: str) -> Any:
@@ -297,11 +296,12 @@ def is_connected_to(connection: Any, address: SchemaTarget) -> bool:
     return (f"{host}:{port}", database) == (address.server, address.database)
 
 
-def find_branch_owner(transaction: RunningTransaction, connection: Any) -> PostgreSQL | None:
+def find_branch_owner(transaction: RunningTransaction, connection: Any) -> Any:
     """Return the participant whose branch runs on a driver's connection, or None."""
     if (raw := unwrap_proxy(connection)) is not None:
         for each in transaction.engine.participants.values():
-            if isinstance(each, PostgreSQL) and each._outbox_drivers.runs_on(transaction, raw):
+            drivers = getattr(each, "_outbox_drivers", None)
+            if drivers is not None and drivers.runs_on(transaction, raw):
                 return each
     return None
 

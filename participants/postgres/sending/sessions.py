@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from functools import cache
 from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -15,33 +16,29 @@ from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.schema.interface import SchemaTarget
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
-from ...kafka.outbox.table import TABLE
 from ...local.adapters import is_instance
 from ...orm.sqlalchemy.auto_enlist import join_connection
 from ...orm.sqlalchemy.scope import other_transaction_error
 from ...orm.sqlalchemy.sqlalchemy_compat import get_write_bind, list_model_binds
 from .connections import (
+    WRITE_BOTH,
     CallerConnection,
     bind_binary,
     bind_hexadecimal,
     find_branch_owner,
     is_connected_to,
 )
-from .location import Insert
+from .table import CommitSignal, Insert, OutboxTable
 from .uncommitted import track_record
 
 if TYPE_CHECKING:
-    from ...kafka.outbox.outbox import Outbox
-    from ...kafka.outbox.relay_signal import RelaySignal
     from ...orm.sqlalchemy.enlisted_connection import ConnectionGuard
 
 _T = TypeVar("_T")
 _ASYNCIO = "sqlalchemy.ext.asyncio"
 """Not imported here, because it needs greenlet."""
 _DRIVERS = ("psycopg", "psycopg2", "asyncpg")
-_ROUTED_CLAUSE = table(TABLE).insert()
-"""Shows a session's own `get_bind` that the statement writes."""
-_unannounced: WeakKeyDictionary[Session, set[RelaySignal]] = WeakKeyDictionary()
+_unannounced: WeakKeyDictionary[Session, set[CommitSignal]] = WeakKeyDictionary()
 """For each session that has the commit listener, the outboxes in which it has stored rows."""
 
 
@@ -50,7 +47,7 @@ class SQLAlchemyCaller(CallerConnection):
 
     _guard: ConnectionGuard | None = None
 
-    def __init__(self, given: Any, outbox: Outbox) -> None:
+    def __init__(self, given: Any, outbox: OutboxTable) -> None:
         is_scoped = hasattr(given, "session_factory") and callable(given)
         super().__init__(given() if is_scoped else given, outbox)
         self._target: Session | Connection = self._given
@@ -85,7 +82,7 @@ class SQLAlchemyCaller(CallerConnection):
 
     def _reject_autocommit(self) -> None:
         if getattr(self._connect().connection.dbapi_connection, "autocommit", False):
-            fix = "write the rows and send the record on an engine with another isolation level"
+            fix = f"{WRITE_BOTH} on an engine with another isolation level"
             raise self._autocommit_error("has the isolation level AUTOCOMMIT", fix)
 
     async def fetch(self, query: str) -> Any:
@@ -97,22 +94,22 @@ class SQLAlchemyCaller(CallerConnection):
         is_asyncpg = driver == "asyncpg"
         bound = bind_hexadecimal(insert) if is_asyncpg else bind_binary(insert, sys.modules[driver])
         result = await self._run(connection.exec_driver_sql, *bound)
-        if result.rowcount:
-            track_record(self._outbox.name, self._target, connection)
+        if result.rowcount and self._guard is None:
+            track_record(self._outbox, self._target, connection)
         return result.rowcount
 
-    def wake_relay(self) -> None:
+    def wake_reader(self, signal: CommitSignal) -> None:
         transaction = self._target.get_transaction()
         if not isinstance(transaction, SessionTransaction):
-            super().wake_relay()  # a connection's only event precedes its commit
+            super().wake_reader(signal)  # a connection's only event precedes its commit
             return
         session = transaction.session  # the target may be a proxy
         if session not in _unannounced:
             _unannounced[session] = set()
-            event.listen(session, "after_commit", _wake_relays)
-        _unannounced[session].add(self._outbox.signal)
+            event.listen(session, "after_commit", _wake_readers)
+        _unannounced[session].add(signal)
 
-    def has_address(self, address: SchemaTarget) -> bool:
+    def has_address(self, database: object, address: SchemaTarget) -> bool:
         return is_connected_to(self._connection.connection.driver_connection, address)
 
     def _connect(self) -> Connection:
@@ -128,16 +125,13 @@ class SQLAlchemyCaller(CallerConnection):
 
     def _choose_bind(self, session: Session) -> Engine | Connection:
         binds = _list_binds(session)
-        if len(binds) > 1 and (database := self._outbox.find_database()) is not None:
-            drivers = database._outbox_drivers
-            dialect = drivers.engine and drivers.engine.dialect  # an engine's copies share it
-            own = {bind for bind in binds if bind.dialect is dialect}
-            binds = own or {bind for bind in binds if bind.engine.url.database == drivers.dbname}
+        if len(binds) > 1 and (databases := self._outbox.list_databases()):
+            binds = {bind for each in databases for bind in _select_binds(binds, each)}
             if len(binds) == 1:
                 return binds.pop()
         elif len(binds) <= 1 and not _is_sharded(session):
             try:
-                return get_write_bind(session, _ROUTED_CLAUSE)
+                return get_write_bind(session, _build_routed_clause(self._outbox.table))
             except UnboundExecutionError:
                 if binds:
                     return binds.pop()
@@ -170,10 +164,24 @@ def find_sqlalchemy_class(given: object) -> type[SQLAlchemyCaller] | None:
     return AsyncSQLAlchemyCaller if any(is_instance(given, _ASYNCIO, n) for n in names) else None
 
 
-def _wake_relays(session: Session) -> None:
+def _wake_readers(session: Session) -> None:
     signals = _unannounced[session]
     while signals and not session.in_nested_transaction():
         signals.pop().wake()
+
+
+@cache
+def _build_routed_clause(name: str) -> Any:
+    """Return a statement that shows a session's own `get_bind` that the caller writes."""
+    return table(name).insert()
+
+
+def _select_binds(binds: set[Engine | Connection], database: Any) -> set[Engine | Connection]:
+    """Return the binds that lead to a participant's database."""
+    drivers = database._outbox_drivers
+    dialect = drivers.engine and drivers.engine.dialect  # an engine's copies share it
+    own = {bind for bind in binds if bind.dialect is dialect}
+    return own or {bind for bind in binds if bind.engine.url.database == drivers.dbname}
 
 
 def _list_binds(session: Session) -> set[Engine | Connection]:

@@ -1,12 +1,13 @@
 """Keep SQLAlchemy from discarding a sent record, or from committing it apart from its rows.
 
+A *record* here is a row of any outbox.
+
 No event tells `close()` from `rollback()`, or follows the last flush of a commit. So the first
 send of a process wraps the public methods that end a transaction. Imported on demand.
 """
 
 from __future__ import annotations
 
-import logging
 import sys
 import threading
 from collections.abc import Callable
@@ -19,14 +20,12 @@ from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.runtime.asyncio_compat import mark_coroutine_function
-from syncpoint.coordinator.runtime.log_setup import emit
 
 from ...orm.sqlalchemy import sqlalchemy_compat
 from ...orm.sqlalchemy.scope import guards
 from ...orm.sqlalchemy.sqlalchemy_compat import list_connections, list_session_connections
 from ...orm.sqlalchemy.state import ORMConnectionState
-
-logger = logging.getLogger("syncpoint.kafka")
+from .table import OutboxTable
 
 _Method = Callable[..., Any]
 _HAS_WRITTEN = "SELECT pg_catalog.pg_current_xact_id_if_assigned() IS NOT NULL"
@@ -48,8 +47,8 @@ class UncommittedRecord:
     session_transaction: SessionTransaction | None = None
     is_excused = False
 
-    def __init__(self, participant: str, transaction: Transaction) -> None:
-        self.participant = participant
+    def __init__(self, outbox: OutboxTable, transaction: Transaction) -> None:
+        self.outbox = outbox
         self.transaction = transaction
         self.was_sent_during_error = sys.exception() is not None
 
@@ -66,33 +65,22 @@ class UncommittedRecord:
     def excuse_exception(self) -> None:
         """Let the current exception propagate from a `close()`."""
         if self.was_sent_during_error:  # the application may not raise that exception again
-            self._log_loss("closed while an exception was being handled")
+            self.outbox.log_loss("closed while an exception was being handled")
         self.is_excused = True
-
-    def _log_loss(self, reason: str) -> None:
-        emit(
-            logger,
-            logging.ERROR,
-            "record-not-committed",
-            "a record of {participant} was discarded without commit() or rollback(), because its "
-            "session or connection was {reason}. Fix: call commit() after send()",
-            participant=self.participant,
-            reason=reason,
-        )
 
     def __del__(self) -> None:
         if self.transaction.is_active and self.is_pending() and not self.is_excused:
-            self._log_loss("garbage-collected")
+            self.outbox.log_loss("garbage-collected")
 
 
-def track_record(participant: str, sender: Session | Connection, connection: Connection) -> None:
+def track_record(outbox: OutboxTable, sender: Session | Connection, connection: Connection) -> None:
     """Note that `sender` has stored a record on a connection, outside a global transaction."""
     if connection.dialect.is_async not in _wrapped:
         _wrap_methods(connection.dialect.is_async)
     state = ORMConnectionState.of(connection)
     record = state.uncommitted_record
     if record is None or not record.is_pending():
-        record = UncommittedRecord(participant, _get_innermost_transaction(connection))
+        record = UncommittedRecord(outbox, _get_innermost_transaction(connection))
         state.uncommitted_record = record
         if (flask := sys.modules.get("flask")) is not None and flask.has_request_context():
             flask.after_this_request(record.excuse_failed_request)
@@ -226,10 +214,12 @@ def _close_and_report(
     for record in records:
         if not record.transaction.is_active:  # a session may leave it to an outer transaction
             kind = "session" if isinstance(target, Session) else "connection"
+            words = record.outbox.wording
             raise TransactionError(
-                f"{record.participant}: a {kind} was closed with a sent record that it had not "
-                "committed, so the record was discarded. Fix: call commit() after send(), in the "
-                "transaction that writes the rows, or call rollback() to discard the record"
+                f"{record.outbox.name}: a {kind} was closed with a {words.participle} {words.item} "
+                f"that it had not committed, so the {words.item} was discarded. Fix: call commit() "
+                f"after {words.call}, in the transaction that writes the rows, or call rollback() "
+                f"to discard the {words.item}"
             )
 
 
@@ -241,15 +231,16 @@ def _require_single_writer(root: SessionTransaction, connections: list[Connectio
             break
     else:
         return
+    words = record.outbox.wording
     try:
         for other in connections:
             if other is not connection and _has_written(other) is not False:
                 raise TransactionError(
-                    f"{record.participant}: a session has sent a record through "
-                    f"{connection.engine.url!r}, but has also used another bind, "
+                    f"{record.outbox.name}: a session has {words.participle} a {words.item} "
+                    f"through {connection.engine.url!r}, but has also used another bind, "
                     f"{other.engine.url!r}, that may have written. The two would commit "
                     "separately, so the session was rolled back. Fix: pass the connection that "
-                    "writes the record's rows, such as "
+                    f"writes the {words.item}'s rows, such as "
                     'session.connection(bind_arguments={"mapper": Order}), or use a global '
                     "transaction"
                 )
