@@ -73,6 +73,6 @@ async def test_example_sessions_carry_the_transaction(shop: Shop) -> None:
 
 
 def test_generated_secret_is_long_enough() -> None:
-    [command] = page.blocks(TEXT, "sh")
+    [command] = [block for block in page.blocks(TEXT, "sh") if block.startswith("python")]
     secret = subprocess.check_output([sys.executable, *shlex.split(command)[1:]], text=True)
     assert len(secret.strip()) >= MIN_SECRET_LENGTH
