@@ -32,7 +32,8 @@ records and errors. Error trackers and traceback renderers that record local var
 
 Commands log to stderr, at the level `warning` by default, or `info` for `syncpoint serve`. With
 `--log-format json`, each line is an object with `time` in UTC, `level`, `logger`, `message` and the
-fields.
+fields. `disable_existing_loggers` in the application's configuration does not silence a command. To
+do that, give the logger `syncpoint` a level or handlers by name.
 """
 
 from __future__ import annotations
@@ -277,15 +278,22 @@ def format_user_locations(error: BaseException, module: str) -> str:
 
 
 _handler: logging.Handler | None = None
+_own_level = logging.NOTSET
+"""The level that `configure_logging` set last. Any other is the application's."""
+_package_logger = logging.getLogger("syncpoint")
 
 
-def configure_logging(level: LogLevel | None, form: LogFormat = "text") -> None:
+def configure_logging(
+    level: LogLevel | None, form: LogFormat = "text", *, is_default: bool = False
+) -> None:
     """Write Syncpoint's records from `level` up, and other libraries' warnings, to stderr.
 
     This is for Syncpoint's own programs. The last call wins, and None leaves the level unchanged.
     If the program has configured logging, its handlers stay and only Syncpoint's level is set.
+    A level that `is_default` does not replace one that the application has set.
     """
-    global _handler
+    global _handler, _own_level
+    _keep_loggers_enabled()
     root = logging.getLogger()
     if _handler is not None:
         root.removeHandler(_handler)
@@ -295,13 +303,40 @@ def configure_logging(level: LogLevel | None, form: LogFormat = "text") -> None:
             _create_json_formatter() if form == "json" else _TextFormatter(TEXT_FORMAT)
         )
         root.addHandler(_handler)
-    if level is not None:
-        logging.getLogger("syncpoint").setLevel(level.upper())
+    has_application_level = _package_logger.level not in (logging.NOTSET, _own_level)
+    if level is not None and not (is_default and has_application_level):
+        _package_logger.setLevel(level.upper())
+        _own_level = _package_logger.level
+
+
+@cache
+def _keep_loggers_enabled() -> None:
+    """Exempt Syncpoint's loggers from `disable_existing_loggers`, in earlier and later calls.
+
+    A command imports Syncpoint before the application, so its loggers always count as existing.
+    """
+    from logging import config
+
+    if _package_logger.disabled:  # a configuration that names it leaves it enabled
+        for name in filter(_is_own_logger, list(logging.root.manager.loggerDict)):
+            logging.getLogger(name).disabled = False
+    # Both `dictConfig` and `fileConfig` call this function, and offer no public hook.
+    handle = vars(config)["_handle_existing_loggers"]
+
+    def handle_others(existing: list[str], children: list[str], disables: bool) -> None:
+        others = [name for name in existing if name in children or not _is_own_logger(name)]
+        handle(others, children, disables)
+
+    vars(config)["_handle_existing_loggers"] = handle_others
+
+
+def _is_own_logger(name: str) -> bool:
+    return name.partition(".")[0] == "syncpoint"
 
 
 def is_debug_enabled() -> bool:
     """Return whether the level of the `syncpoint` logger is DEBUG."""
-    return logging.getLogger("syncpoint").level == logging.DEBUG
+    return _package_logger.level == logging.DEBUG
 
 
 class _TextFormatter(logging.Formatter):
