@@ -74,6 +74,11 @@ class CallTables:
         self.reads = TableSet()
         self.downstream_reads = TableSet()
         """The reads of the services that it has called, which make their own declarations."""
+        self.hidden_reads = TableSet()
+        """`ANY_TABLE` for each database that cannot list a failed call's reads, also downstream.
+
+        They count only for a declared refusal. Otherwise they would hide the cause of the abort.
+        """
         self.writes = TableSet()
         self.unchanged_branches: set[BranchId] = set()
         """The branches that prepare although they have no writes, including downstream ones."""
@@ -98,7 +103,7 @@ class CallTables:
                 async with asyncio.timeout(READER_TIMEOUT):
                     await asyncio.gather(*(read() for read in self.readers))
             except TimeoutError:
-                return  # the transaction aborts in any case
+                return  # the readers have added to `hidden_reads`
 
     def summarize_reads(self) -> dict[str, list[str]]:
         """Return the reads that the caller must compare with the writes of earlier calls."""

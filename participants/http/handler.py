@@ -268,6 +268,9 @@ class CallHandler:
             reads = transaction.tables.summarize_reads()
             writes = {} if votes.refusal else transaction.tables.writes.summarize()
             message = msgspec.structs.replace(message, reads=reads, writes=writes)
+            if votes.refusal:
+                hidden = transaction.tables.hidden_reads.summarize()
+                message = msgspec.structs.replace(message, hidden_reads=hidden)
         unchanged = transaction.tables.unchanged_branches
         if votes.branches and all(branch.id in unchanged for branch in votes.branches):
             message = msgspec.structs.replace(message, unchanged=True)

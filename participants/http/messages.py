@@ -119,6 +119,8 @@ class VotesMessage(msgspec.Struct, frozen=True, omit_defaults=True):
     reads: dict[str, list[str]] = {}
     writes: dict[str, list[str]] = {}
     """The call's tables; see `stale_reads`. Release 0.9.0 neither sends nor compares them."""
+    hidden_reads: dict[str, list[str]] = {}
+    """With a refusal: see `CallTables.hidden_reads`. Release 0.9.0 ignores it."""
     unchanged: bool = False
     """True if the branches have no writes, at most row locks, so no savepoint must undo them."""
     retry_after: float | None = None

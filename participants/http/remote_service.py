@@ -4,6 +4,9 @@ The service prepares its branches before it responds, and returns their votes in
 must carry the id of the call. Each vote is enlisted under the branch's own participant, so that the
 service's recovery sweep can finish the branch from the decision record alone.
 
+A service that votes no has rolled back the call, and returns no branches. So after a declared
+refusal the transaction can commit without another request.
+
 After the decision, one request completes all of the service's branches. A commit is repeated until
 the log has their completion records. A rollback is sent once and then left to the sweep.
 """
@@ -15,7 +18,7 @@ import os
 import secrets
 import ssl
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from ipaddress import IPv6Address
@@ -65,6 +68,8 @@ from .redirects import SAFE_METHODS
 
 SECOND_PHASE_TIMEOUT = 10.0
 CALL_QUERY_TIMEOUT = 2.0
+REFUSAL_STATUSES = frozenset(range(400, 500)) - {408}
+"""The statuses that can be declared as refusals. After 408, the endpoint may still be running."""
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 _TIMEOUTS = dict.fromkeys(("connect", "read", "write"), SECOND_PHASE_TIMEOUT)
 _NO_RESPONSE = (httpcore.NetworkError, httpcore.ProtocolError, httpcore.TimeoutException, OSError)
@@ -87,6 +92,7 @@ class RemoteService:
         listed_urls: Sequence[Address],
         urls_that_voted: set[str],
         queues: CallQueues,
+        refusals: Collection[int],
     ) -> None:
         """`urls_that_voted` is the shared set of services that have voted in any transaction."""
         self.name = str(base)
@@ -100,6 +106,7 @@ class RemoteService:
         self._listed_urls = listed_urls
         self._urls_that_voted = urls_that_voted
         self._queues = queues
+        self._refusals = refusals
         self._slots: dict[str, ConcurrencySlot] = {}
         """The slot of each call that uses a connection of the client's pool, by call id."""
         self._stages: dict[str, Stage] = {}
@@ -218,6 +225,8 @@ class RemoteService:
     ) -> None:
         """Add a response's votes to the transaction, or doom the transaction with the reason.
 
+        A declared refusal does neither.
+
         Raises `TransactionError` if the commit or rollback started before the response arrived,
         `OutcomeUnknown` if the service may have worked outside the transaction, `Overloaded` if it
         has rejected the call, and `TransactionAborted` if the service aborted it to end a deadlock,
@@ -248,7 +257,20 @@ class RemoteService:
         self._header_arrives = True
         self._urls_that_voted.add(self.name)
         if votes.refusal:
+            may_continue = status in REFUSAL_STATUSES and _is_plain_refusal(votes)
+            if may_continue and status in self._refusals:
+                transaction.calls.outage_status = None
+                # A refusal that may be due to a missed write is not the service's true answer.
+                reject_stale_read(transaction, call.call, votes.reads | votes.hidden_reads, {})
+                return
+            if (tables := get_call_tables(transaction)) is not None:
+                tables.hidden_reads.update(votes.hidden_reads)  # this service may refuse in turn
             reason = f"{self.name} cannot commit: {votes.refusal}"
+            if may_continue:
+                reason += (
+                    f". To roll back only a call with status {status}, declare it with "
+                    f"Services(..., refusals=[{status}])"
+                )
             if votes.cycle is not None and not (transaction.is_doomed or transaction.is_over):
                 # Another worker may still hold a lost call's locks, which a new attempt is free of.
                 retryable = votes.retryable or self._has_lost_response
@@ -278,6 +300,13 @@ class RemoteService:
         branches = [wire_branch.branch for wire_branch in votes.branches]
         if branches:
             enlist_votes(transaction, branches, self, votes.last)
+            if status in self._refusals:
+                reason = (
+                    f"{self.name} answered {status}, a declared refusal, but has prepared the "
+                    "call's work: set that status inside its TransactionMiddleware, not in a proxy "
+                    "or an outer middleware"
+                )
+                transaction.doom(TransactionAborted(reason, transaction_id=self._id))
             if not votes.unchanged:
                 transaction.savepoints.note_work(f"the writes of the service {self.name}")
             elif (tables := get_call_tables(transaction)) is not None:
@@ -404,6 +433,12 @@ class RemoteService:
             return self._signer.verify(text, SecondPhaseResponse)
         except InvalidMessage as error:
             raise TransactionError(f"{self._address} answered, but {error}") from error
+
+
+def _is_plain_refusal(votes: VotesMessage) -> bool:
+    """Return whether a no vote has left no work behind, and would be the same in a new attempt."""
+    is_temporary = votes.retryable or votes.retry_after is not None
+    return not (is_temporary or votes.outside) and votes.cycle is None
 
 
 class Address(NamedTuple):

@@ -26,8 +26,11 @@ client = httpx.Client(transport=services.blocking.transport(), timeout=None)
 
 @coordinator.transactional(propagation="mandatory")
 def forward(environ, start_response):
-    client.post(f"{url}/give?{environ['QUERY_STRING']}").raise_for_status()
-    start_response("200 OK", [])
+    response = client.post(f"{url}/give?{environ['QUERY_STRING']}")
+    if response.status_code != 409:
+        response.raise_for_status()
+    status = 409 if "refuse" in environ["QUERY_STRING"] else response.status_code
+    start_response(f"{status} Done", [])
     return [b""]
 
 app = WSGITransactionMiddleware(forward, coordinator=coordinator, secret=secret)
@@ -65,6 +68,14 @@ async def test_transaction_passes_through_a_service_of_0_9_0(
                 await shop.call()
                 await shop.call(who="nobody")  # a later call's header has a field that 0.9.0 lacks
             assert shop.balances() == (70, 130)
+
+            shop = Shop(log, (database, second_database), payments, old_url, refusals=[409])
+            async with shop.coordinator, shop.client, shop.coordinator.transaction():
+                assert (await shop.call(1, status=409)).status_code == 409
+                assert (await shop.call(2, refuse=True)).status_code == 409
+                await shop.take()
+                await shop.call()
+            assert await shop.settled() == (40, 160)
 
             # The service of 0.9.0 reads the votes of an overloaded one as a retryable refusal.
             payments.before = reject

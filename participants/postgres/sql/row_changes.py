@@ -16,18 +16,22 @@ _CHANGE = re.compile(
     rf"(?P<table>{_NAME}(?:\.{_NAME})?)",
     re.IGNORECASE | re.DOTALL,
 )
+_QUERY = re.compile(r"\bSELECT\b", re.IGNORECASE)
 
 
 class RowChanges:
     """What a branch's statements did to the tables that they name."""
 
     def __init__(self) -> None:
+        self.has_query = False
+        """True if a statement had a query or subquery."""
         self._begins_with_insert: dict[str, bool] = {}
         self._inserted: set[str] = set()
         self._missed: set[str] = set()
 
     def note(self, statement: str, rowcount: int) -> None:
         """Record a statement that has succeeded. `rowcount` is negative if it is unknown."""
+        self.has_query = self.has_query or _QUERY.search(statement) is not None
         if (match := _CHANGE.match(statement)) is None:
             return
         table = _normalize(match["table"])

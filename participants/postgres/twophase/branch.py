@@ -35,7 +35,7 @@ from syncpoint.coordinator.model import (
 )
 from syncpoint.coordinator.participant import CommitInDoubt, SendRequest
 from syncpoint.coordinator.runtime.scheduling import Mutex, get_deadline_timer
-from syncpoint.coordinator.transaction.stale_reads import NEW_ROWS, CallTables
+from syncpoint.coordinator.transaction.stale_reads import ANY_TABLE, NEW_ROWS, CallTables
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
 from ...orm.writing_functions import find_writers
@@ -185,12 +185,28 @@ class PostgresBranch:
         tables.readers.append(self._read_tables)
 
     async def _read_tables(self) -> None:
-        """Invalidate the user's connection, and note the tables unless a statement has failed."""
-        async with self.lock:
-            if self._connection.end() and (session := self._connection.session) is not None:
-                reply = await session.execute(f"SELECT {table_locks.READS_AND_WRITES}".encode())
-                if reply.succeeded:
-                    self._note_tables(reply.rows[0][0], session.server_info)
+        """Invalidate the user's connection, and note the tables, or that the reads are unknown.
+
+        A failed statement and a rollback to a savepoint release the locks that show them.
+        """
+        server_info = self.backend
+        is_complete = False
+        try:
+            async with self.lock:
+                if self._connection.end() and (session := self._connection.session) is not None:
+                    reply = await session.execute(f"SELECT {table_locks.READS_AND_WRITES}".encode())
+                    if reply.succeeded:
+                        self._note_tables(reply.rows[0][0], session.server_info)
+                        ledger = self._context.savepoints
+                        is_complete = ledger is None or not ledger.has_rolled_back
+        finally:
+            if not is_complete and server_info is not None:
+                self._note_hidden_reads(server_info)
+
+    def _note_hidden_reads(self, server_info: PostgresServerInfo) -> None:
+        changes = self._context.row_changes
+        if self._tables is not None and changes is not None and changes.has_query:
+            self._tables.hidden_reads.add(_identify_database(server_info), [ANY_TABLE])
 
     def note_tables_so_far(self, value: str | None) -> None:
         """Note the value of `table_locks.READS_AND_WRITES` from just before a reload."""
@@ -201,8 +217,7 @@ class PostgresBranch:
         self, value: str | None, server_info: PostgresServerInfo, *, precedes_reload: bool = False
     ) -> None:
         if self._tables is not None and value is not None:
-            # Only the incarnation distinguishes servers that were restored from one backup.
-            database = f"{server_info.identity}:{server_info.incarnation}"
+            database = _identify_database(server_info)
             used = table_locks.parse(value)
             if precedes_reload or not self._tables.is_reloading(self._name):
                 self._tables.reads.add(database, used.reads)
@@ -1015,3 +1030,8 @@ def _close_if_unusable(session: AnySession, reply: PostgresReply) -> None:
 def _is_enlisted(session: AnySession) -> bool:
     """Return True if the session returns to its owner without a reset."""
     return isinstance(session, DriverSession) or session.reset_plan is None
+
+
+def _identify_database(server_info: PostgresServerInfo) -> str:
+    # Only the incarnation distinguishes servers that were restored from one backup.
+    return f"{server_info.identity}:{server_info.incarnation}"

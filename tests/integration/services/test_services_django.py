@@ -134,3 +134,24 @@ async def test_view_that_reads_an_earlier_write_needs_the_declaration(
                 await give_and_read({})
             await give_and_read({"independent": True})
         assert query(database, BALANCE) == [(130,)]
+
+
+async def test_view_refuses_from_an_atomic_block(tmp_path, database, monkeypatch):
+    monkeypatch.setenv("USE_ORM", "1")
+    log = f"sqlite:///{tmp_path / 'syncpoint.db'}"
+    async with django("wsgi", log, database) as url:
+        services = Services("services", url, secret=SECRET, refusals=[404])
+        coordinator = Coordinator(log, cluster="shop", participants=[services], settings=SETTINGS)
+        client = httpx.AsyncClient(transport=services.transport(), base_url=url, timeout=60)
+
+        @coordinator.transactional
+        async def give_and_refuse(params):
+            await client.get("/give_orm")
+            assert (await client.get("/refuse_orm", params=params)).status_code == 404
+
+        async with coordinator, client:
+            with pytest.raises(TransactionAborted, match=r"read table public\.account"):
+                await give_and_refuse({"read": True})
+            await give_and_refuse({})
+        assert query(database, BALANCE) == [(130,)]
+        assert not query(database, "SELECT 1 FROM account WHERE id = 'carol'")

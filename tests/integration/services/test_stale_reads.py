@@ -7,8 +7,9 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import flask
 import httpx
+import psycopg
 import pytest
-from fastapi import FastAPI, HTTPException
+from fastapi import FastAPI, HTTPException, Response
 from sqlalchemy import create_engine, func, make_url, select, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import (
@@ -155,6 +156,7 @@ class Cluster:
         coordinator = await self.open(participant)
         app = FastAPI()
         app.add_middleware(TransactionMiddleware, coordinator=coordinator, secret=SECRET)
+        app.add_exception_handler(psycopg.IntegrityError, lambda *_: Response(status_code=409))
 
         @app.post("/")
         @coordinator.transactional(propagation="mandatory")
@@ -175,20 +177,21 @@ class Cluster:
 
         return await self.stack.enter_async_context(serving(app))
 
-    async def serve_relay(self, url):
+    async def serve_relay(self, url, **options):
         """Start a service that passes each request on to `url`."""
-        services = Services("downstream", url, secret=SECRET)
+        services = Services("downstream", url, secret=SECRET, **options)
         client = httpx.AsyncClient(transport=services.transport(), timeout=PATIENCE)
         await self.stack.enter_async_context(client)
 
         async def relay(statements):
-            await client.post(url, json=statements)
+            if (await client.post(url, json=statements)).status_code == 409:
+                raise HTTPException(409)
 
         return await self.serve(services, relay)
 
-    async def connect(self, *urls):
+    async def connect(self, *urls, **options):
         self.url = urls[0]
-        services = Services("services", urls, secret=SECRET)
+        services = Services("services", urls, secret=SECRET, **options)
         self.caller = await self.open(services)
         client = httpx.AsyncClient(transport=services.transport(self.wire), timeout=PATIENCE)
         self.client = await self.stack.enter_async_context(client)
@@ -314,6 +317,53 @@ async def test_stale_read_explains_an_error_status(service, ledger):
         await service.call(INSERT)
         await service.call(SUM, status=404)
     assert await count_charges(ledger) == 0
+
+
+DUPLICATE = "INSERT INTO customer VALUES (1)"
+HIDDEN = "may have read table public.charge .*declare_calls_independent"
+
+
+async def test_declared_refusal_aborts_if_it_may_be_due_to_a_stale_read(cluster, ledger):
+    await cluster.connect(await cluster.serve(PostgreSQL("ledger", ledger)), refusals=[409])
+    for statements, message in [
+        ([SUM], REFUSAL),
+        ([UPDATE], MISS),
+        ([SUM, DUPLICATE], HIDDEN),
+        (["SAVEPOINT a", SUM, "ROLLBACK TO a"], HIDDEN),
+    ]:
+        async with cluster.refused(message):
+            await cluster.call(INSERT)
+            await cluster.call(*statements, status=409)
+    assert await count_charges(ledger) == 0
+
+
+async def test_declared_refusal_that_needs_no_earlier_write_continues(cluster, ledger):
+    await cluster.connect(await cluster.serve(PostgreSQL("ledger", ledger)), refusals=[409])
+    async with cluster.caller.transaction():
+        await cluster.call(SUM, INSERT, DUPLICATE)
+        await cluster.call(INSERT, status=409)
+        await cluster.call(SUM, INSERT)  # the writes of refused calls do not count
+        await cluster.call(INSERT, DUPLICATE)
+        await cluster.call("SELECT * FROM customer", INSERT, status=409)
+        await cluster.call(SUM, DUPLICATE, independent=True)
+    assert await count_charges(ledger) == 1
+
+
+@pytest.mark.parametrize("relay_refusals", [[], [409]])
+async def test_relayed_refusal_aborts_if_it_may_be_due_to_a_stale_read(
+    cluster, ledger, relay_refusals
+):
+    url = await cluster.serve(PostgreSQL("ledger", ledger))
+    await cluster.connect(await cluster.serve_relay(url, refusals=relay_refusals), refusals=[409])
+    async with cluster.refused(HIDDEN):
+        await cluster.call(INSERT)
+        await cluster.call(SUM, DUPLICATE)
+
+
+async def test_undeclared_failure_is_not_hidden_by_its_unknown_reads(service):
+    async with service.refused("customer_pkey"):
+        await service.call(INSERT)
+        await service.call(SUM, DUPLICATE)
 
 
 async def test_stale_read_is_not_retried(service):

@@ -14,8 +14,8 @@ import uvicorn
 from django.conf import settings
 from django.core.asgi import get_asgi_application
 from django.core.wsgi import get_wsgi_application
-from django.db import connection
-from django.http import HttpRequest, HttpResponse
+from django.db import connection, transaction
+from django.http import Http404, HttpRequest, HttpResponse
 from django.urls import path
 from psycopg.conninfo import conninfo_to_dict
 from werkzeug.serving import make_server
@@ -96,7 +96,16 @@ def read_orm(request: HttpRequest) -> HttpResponse:
     return HttpResponse()
 
 
+@transaction.atomic
+def refuse_orm(request: HttpRequest) -> HttpResponse:
+    if "read" in request.GET:
+        connection.cursor().execute("SELECT * FROM account")
+    connection.cursor().execute("INSERT INTO account VALUES ('carol', 1)")
+    raise Http404
+
+
 urlpatterns = [
+    path("refuse_orm", refuse_orm),
     path("read_orm", read_orm),
     path("give_orm", give_orm),
     path("give", give),

@@ -148,12 +148,13 @@ class Shop:
         payments: Any,
         url: str,
         secret: str | Sequence[str] = SECRET,
+        **options: Any,
     ) -> None:
         self.databases = databases
         self.payments = payments
         self.url = url
         self.accounts = PostgreSQL("accounts", databases[0], pool_size=4)
-        self.services = Services("services", url, secret=secret)
+        self.services = Services("services", url, secret=secret, **options)
         self.coordinator = Coordinator(
             log,
             cluster="shop",
@@ -201,13 +202,15 @@ class Shop:
 
 
 @asynccontextmanager
-async def open_shop(folder: Path, databases: tuple[str, str]) -> AsyncIterator[Shop]:
+async def open_shop(
+    folder: Path, databases: tuple[str, str], **options: Any
+) -> AsyncIterator[Shop]:
     log = f"sqlite:///{folder / 'syncpoint.db'}"
     payments = Payments(log, databases[1])
     async with AsyncExitStack() as stack:
         await stack.enter_async_context(payments.coordinator)
         url = await stack.enter_async_context(serving(payments.proxy))
-        shop = Shop(log, databases, payments, url)
+        shop = Shop(log, databases, payments, url, **options)
         await stack.enter_async_context(shop.coordinator)
         await stack.enter_async_context(shop.client)
         yield shop
