@@ -10,7 +10,8 @@ from typing import Any, Literal, get_args, get_origin
 import typer
 
 from docgen.markdown import code_list, table
-from syncpoint._operations.cli import PROGRAM, app
+from syncpoint._operations.cli import app
+from syncpoint.coordinator.runtime.commands import PROGRAM
 
 COMMON_OPTIONS = ("--config", "--app", "--log-level", "--log-format")
 """Options that nearly every command accepts, which are described in one place."""

@@ -21,14 +21,36 @@ _WORD = r"""(?:\$'(?:\\.|[^'\\])*+'|'[^']*+'|"'"|[^\s`'])++"""
 _COMMAND = re.compile(rf"`syncpoint((?: (?!-- |\| ){_WORD})++)(?=`| -- | \| )")
 """A command in backticks, up to the last place where it accepts an option."""
 
+PROGRAM = "syncpoint"
+DJANGO_PROGRAM = "python manage.py syncpoint"
+DJANGO_APPLICATION = "syncpoint.django:coordinator"
+"""The `--app` that `DJANGO_PROGRAM` implies."""
+
+_program = PROGRAM
 _application: str | None = None
 _config: str | None = None
+
+
+def set_program(program: str) -> None:
+    """Set the words that start a command in this process: `DJANGO_PROGRAM` and its options."""
+    global _program
+    _program = program
+
+
+def get_program() -> str:
+    """Return the words that start a command in this process."""
+    return _program
+
+
+def get_default_application() -> str | None:
+    """Return the `--app` of a command that has none."""
+    return None if _program == PROGRAM else DJANGO_APPLICATION
 
 
 def set_invocation(application: str | None = None, config: str | None = None) -> None:
     """Set the values of `--app` and `--config` that this process adds to suggested commands."""
     global _application, _config
-    _application = application
+    _application = None if application == get_default_application() else application
     _config = config
 
 
@@ -40,7 +62,7 @@ def format_command(*words: str) -> str:
     """
     end = words.index("--") if "--" in words else len(words)
     before, after = _join(words[:end]), _join(words[end:])
-    return f"syncpoint{before}{_format_options(words[:end])}{after}"
+    return f"{_program}{before}{_format_options(words[:end])}{after}"
 
 
 def complete_commands(
@@ -53,13 +75,14 @@ def complete_commands(
         quoted: The users' texts that the message may quote. Their commands stay as they are.
         escape: Applied to the options, if `text` is a template.
     """
-    if _application is None and _config is None:
+    if _application is None and _config is None and _program == PROGRAM:
         return text
 
     def complete(match: re.Match[str]) -> str:
         if any(match[0] in each for each in quoted):
             return match[0]
-        return match[0] + escape(_format_options(re.findall(_WORD, match[1])))
+        options = _format_options(re.findall(_WORD, match[1]))
+        return f"`{escape(_program)}{match[1]}{escape(options)}"
 
     return _COMMAND.sub(complete, text)
 
@@ -71,7 +94,7 @@ def remove_options(text: str) -> str:
         name = [word for word in match[1].split()[:2] if not word.startswith("--")]
         return match[0].removesuffix(_format_options(name))
 
-    return _COMMAND.sub(remove, text)
+    return _COMMAND.sub(remove, text.replace(f"`{_program} ", f"`{PROGRAM} "))
 
 
 def _format_options(words: Sequence[str]) -> str:

@@ -27,7 +27,13 @@ from syncpoint.coordinator.errors import (
     one_line,
 )
 from syncpoint.coordinator.passwords import MASK, is_secret_address, mask_arguments
-from syncpoint.coordinator.runtime.commands import complete_commands, format_command, set_invocation
+from syncpoint.coordinator.runtime.commands import (
+    PROGRAM,
+    complete_commands,
+    format_command,
+    get_program,
+    set_invocation,
+)
 from syncpoint.coordinator.runtime.log_setup import configure_logging
 from syncpoint.coordinator.sanitize import get_error_message
 from syncpoint.coordinator.version import RELEASE
@@ -35,7 +41,6 @@ from syncpoint.coordinator.version import RELEASE
 from ..signals import set_handler
 from .catalog import LazyGroup
 
-PROGRAM = "syncpoint"
 _CALLED_BY_MAIN = object()
 
 app = typer.Typer(
@@ -66,7 +71,7 @@ def main(arguments: list[str] | None = None) -> int:
     set_message_format("text")  # until a command has read its options
     given = sys.argv[1:] if arguments is None else arguments
     try:
-        code = app(arguments, prog_name=PROGRAM, standalone_mode=False, obj=_CALLED_BY_MAIN)
+        code = app(arguments, prog_name=get_program(), standalone_mode=False, obj=_CALLED_BY_MAIN)
         print(end="", flush=True)  # `sys.stdout` is None if our caller closed it
         if code == ExitCode.INTERRUPTED:  # Typer turns KeyboardInterrupt into this code
             raise KeyboardInterrupt
@@ -139,7 +144,7 @@ def _format_usage_error(error: typer.TyperException) -> str:
             name for name in suggestions if get_close_matches(typed.lstrip("-"), [name.lstrip("-")])
         ]
     context: Any = getattr(error, "ctx", None)
-    path = context.command_path if context is not None else PROGRAM
+    path = context.command_path if context is not None else get_program()
     return f"{one_line(error.format_message()).rstrip('.')}; see `{path} --help`"
 
 

@@ -34,7 +34,11 @@ from syncpoint.coordinator.log.kv.bootstrap import LogSealed
 from syncpoint.coordinator.log.registers import open_existing_log
 from syncpoint.coordinator.log.server_versions import tolerate_unsafe_servers
 from syncpoint.coordinator.passwords import is_secret_address
-from syncpoint.coordinator.runtime.commands import complete_commands, set_invocation
+from syncpoint.coordinator.runtime.commands import (
+    complete_commands,
+    get_default_application,
+    set_invocation,
+)
 from syncpoint.saga.core.failing import FailureThreshold
 from syncpoint.saga.journal.envelopes import with_payload_codec
 
@@ -125,10 +129,11 @@ class ConfigOptions:
 
     def require_one_source(self) -> None:
         """Raise `ConfigurationError` if both options are given."""
-        if self.application is not None and self.config is not None:
-            raise ConfigurationError(
-                "both --app and a configuration file are named: give one of them"
-            )
+        if self.application is None or self.config is None:
+            return
+        if self.application == get_default_application():
+            raise ConfigurationError("this command reads the setting SYNCPOINT: omit --config")
+        raise ConfigurationError("both --app and a configuration file are named: give one of them")
 
     @cached_property  # the file may be a pipe, which can be read only once
     def _loaded(self) -> _Loaded:
@@ -249,7 +254,9 @@ def _import_application(application: str, module_name: str, sets_up_django: bool
     try:
         if sets_up_django:  # as manage.py does, for a module that imports models
             importlib.import_module("django").setup()
-        return importlib.import_module(module_name)
+        module = importlib.import_module(module_name)
+        hasattr(module, application.partition(":")[2])  # the module may create it only now
+        return module
     except Exception as error:
         if type(error).__name__ == "AppRegistryNotReady" and not sets_up_django:
             return _import_application(application, module_name, sets_up_django=True)

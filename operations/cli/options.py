@@ -14,6 +14,7 @@ from typing import Annotated, Any, TypeVar
 import typer
 
 from syncpoint._console import set_message_format
+from syncpoint.coordinator.runtime.commands import get_default_application
 from syncpoint.coordinator.runtime.log_setup import (
     LogFormat,
     LogLevel,
@@ -118,6 +119,8 @@ def command(
             if "options" in own:
                 options_type = own["options"].annotation
                 shared = {field.name: values.pop(field.name) for field in fields(options_type)}
+                if shared["application"] is None:
+                    shared["application"] = get_default_application()
                 values["options"] = options_type(**shared)
                 values["options"].add_to_printed_commands()
             return function(**values)

@@ -44,6 +44,12 @@ def list_sagas_to_run(coordinator: Coordinator) -> list[str]:
     return [name for each in registries if each.runs_sagas for name in each.functions]
 
 
+def enable_sagas(coordinator: Coordinator) -> None:
+    """Make an unopened coordinator run its sagas and schedules, like `Sagas(run=True)`."""
+    for runtime in list_runtimes(coordinator):
+        runtime.registry.runs_sagas = True
+
+
 def disable_sagas(coordinator: Coordinator) -> None:
     """Leave an unopened coordinator's sagas and schedules to workers, like `Sagas(run=False)`."""
     for runtime in list_runtimes(coordinator):

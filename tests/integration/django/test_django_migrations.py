@@ -1,0 +1,104 @@
+"""`manage.py migrate` with the migrations that the app `syncpoint.django` ships."""
+
+from __future__ import annotations
+
+import hashlib
+from pathlib import Path
+
+from syncpoint import Coordinator, Sagas
+from syncpoint.django import migrations
+from syncpoint.kafka import Kafka
+from syncpoint.mysql import MySQL
+from syncpoint.postgres import PostgreSQL
+from syncpoint.schema import schema_statements
+from tests.support.closed_port import CLOSED_ADDRESS
+from tests.support.coordinator.restricted_role import list_tables
+from tests.support.django_app_project import CLOSED_DATABASE, AppProject, describe_database
+from tests.support.servers.postgres import new_database, query
+
+DEFINITIONS = {"0001_initial": "14df9c6b85b2126c"}
+"""Each migration, with the digest of the tables' definitions at its release."""
+
+OUTBOX = "public.syncpoint_outbox"
+BARRIER = "public.syncpoint_barrier"
+LOG = "syncpoint.log"
+
+
+def list_statements(url: str) -> list[str]:
+    database = PostgreSQL("shop", url)
+    kafka = Kafka("kafka", CLOSED_ADDRESS, outbox=database)
+    coordinator = Coordinator(url, cluster="shop", participants=[database, kafka])
+    Sagas(coordinator, service="shop")
+    return schema_statements(coordinator)
+
+
+def test_changed_table_definition_has_new_migration():
+    [mysql] = MySQL("shop", f"mysql://shop@{CLOSED_ADDRESS}/shop").schemas()
+    script = "\n".join([*list_statements(CLOSED_DATABASE), *mysql.statements(())])
+    digest = hashlib.sha256(script.encode()).hexdigest()[:16]
+    shipped = sorted(path.stem for path in Path(migrations.__file__).parent.glob("0*.py"))
+    assert shipped == list(DEFINITIONS)
+    assert DEFINITIONS[shipped[-1]] == digest, (
+        f"ship a new migration with InstallTables, and add it to DEFINITIONS with {digest}"
+    )
+
+
+def test_migrate_adopts_tables_and_reversing_keeps_them(stock_server, tmp_path):
+    url = new_database(stock_server)
+    for statement in list_statements(url):
+        query(url, statement)
+    query(url, "INSERT INTO syncpoint_outbox (participant, topic) VALUES ('kafka', 'orders')")
+    query(url, "INSERT INTO syncpoint.log VALUES ('key', 'value', 1, 1)")
+    project = AppProject(tmp_path, url)
+    project.install(kafka=CLOSED_ADDRESS)
+    output = project.execute("""
+        call_command("migrate", "syncpoint")
+        call_command("makemigrations", "syncpoint", check_changes=True)
+        call_command("migrate", "syncpoint", "zero")
+    """)
+    assert "Unapplying syncpoint.0001_initial... OK" in output
+    assert query(url, "SELECT topic FROM syncpoint_outbox") == [("orders",)]
+    assert query(url, "SELECT value FROM syncpoint.log") == [(b"value",)]
+
+
+def test_sqlmigrate_prints_working_script_and_creates_nothing(stock_server, tmp_path):
+    url = new_database(stock_server)
+    project = AppProject(tmp_path, url)
+    project.install(kafka=CLOSED_ADDRESS)
+    script = project.manage("sqlmigrate", "syncpoint", "0001")
+    assert LOG not in list_tables(url)
+    query(url, script)
+    assert {LOG, BARRIER, OUTBOX} <= list_tables(url)
+
+
+def test_migrate_follows_aliases_routers_and_later_keys(stock_server, tmp_path):
+    urls = {alias: new_database(stock_server) for alias in ("default", "ledger", "other", "routed")}
+    project = AppProject(tmp_path, urls["default"])
+    project.install(databases=["ledger", "routed"])
+    for alias, url in urls.items():
+        project.configure(f"DATABASES[{alias!r}] = {describe_database(url)}")
+    project.configure("""
+        DATABASES["lite"] = {"ENGINE": "django.db.backends.sqlite3", "NAME": "lite.db"}
+        class Router:
+            def allow_migrate(self, db, app_label, **hints):
+                return db != "routed"
+        DATABASE_ROUTERS = [Router()]
+    """)
+    migrate_all = f"""
+        for alias in {[*urls, "lite"]}:
+            call_command("migrate", "syncpoint", database=alias)
+        call_command("check")
+    """
+
+    def list_own_tables() -> dict[str, set[str]]:
+        return {alias: list_tables(url) & {LOG, BARRIER, OUTBOX} for alias, url in urls.items()}
+
+    assert project.execute(migrate_all).count("syncpoint.W001") == 1
+    expected = {"default": {LOG, BARRIER}, "ledger": {BARRIER}, "other": set(), "routed": set()}
+    assert list_own_tables() == expected
+
+    project.configure(
+        f"SYNCPOINT['kafka'] = {CLOSED_ADDRESS!r}; SYNCPOINT['databases'] += ['other']"
+    )
+    project.execute(migrate_all)
+    assert list_own_tables() == expected | {"default": {LOG, BARRIER, OUTBOX}, "other": {BARRIER}}
