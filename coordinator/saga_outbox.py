@@ -38,6 +38,7 @@ class SagaOutboxRow(msgspec.Struct, frozen=True):
         payload: The start record or the event, after the payload codec.
         start_ms: The earliest start, or 0. It is for operators; the payload has it too.
         id: The row's number, once it is stored. Rows do not become visible in this order.
+        problem: The reason that it is held, or an empty string.
     """
 
     cluster: str
@@ -49,6 +50,7 @@ class SagaOutboxRow(msgspec.Struct, frozen=True):
     payload: bytes
     start_ms: int = 0
     id: int = 0
+    problem: str = ""
 
 
 class RowFilter(msgspec.Struct, frozen=True):
@@ -82,8 +84,20 @@ class Hold(msgspec.Struct, frozen=True):
 class SagaOutbox(Protocol):
     """The table of one open participant. A request that fails raises `TransactionError`."""
 
-    async def read_due(self, rows: RowFilter, limit: int) -> Sequence[SagaOutboxRow] | None:
-        """Return the first new rows, and a few held ones to retry; None if there is no table."""
+    name: str
+    """The participant's name."""
+    has_table: bool
+    """Whether the table existed at the last request."""
+
+    @property
+    def identity(self) -> str:
+        """A text that differs between databases."""
+
+    async def find_table(self) -> bool:
+        """Update `has_table`, and return it."""
+
+    async def read_due(self, rows: RowFilter, limit: int, retries: int) -> Sequence[SagaOutboxRow]:
+        """Return the first `limit` new rows, and up to `retries` held ones that are due."""
 
     async def read_sagas(
         self, rows: RowFilter, sagas: Collection[str], limit: int, *, held_only: bool = False
@@ -102,4 +116,5 @@ class SagaOutboxProvider(Protocol):
     """A participant whose database can have a saga outbox."""
 
     @property
-    def _saga_outbox(self) -> SagaOutbox: ...
+    def saga_outbox(self) -> SagaOutbox:
+        """The table in the participant's database, which need not exist."""

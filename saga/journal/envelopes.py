@@ -10,12 +10,22 @@ readable for processes that lack the key: they display the state and purge ended
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Collection, Iterable, Mapping, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    Awaitable,
+    Callable,
+    Collection,
+    Iterable,
+    Mapping,
+    Sequence,
+)
 from contextlib import aclosing, suppress
+from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
+from syncpoint.coordinator.errors import PayloadCodecError
 from syncpoint.coordinator.log.journal import (
     Journal,
     RunSearch,
@@ -48,6 +58,8 @@ from ..core.model import (
 )
 from ..replay.context_variables import without_values
 from . import codec
+
+_T = TypeVar("_T")
 
 STARTS_PER_DECODE = 100
 """The start records that a scan passes to the payload codec before other tasks may run."""
@@ -241,6 +253,19 @@ def with_payload_codec(journal: Journal, payloads: Payloads) -> Journal:
 def without_payload_codec(journal: Journal) -> Journal:
     """Reverse `with_payload_codec`."""
     return journal._journal if isinstance(journal, EncodedJournal) else journal
+
+
+async def write_plain_if_possible(
+    journal: Journal, write: Callable[[Journal], Awaitable[_T]]
+) -> _T:
+    """Write a sender's data without the payload codec, unless it meets encoded data.
+
+    The sender may be another service that lacks this process's codec.
+    """
+    try:
+        return await write(without_payload_codec(journal))
+    except PayloadCodecError:
+        return await write(journal)
 
 
 class EncodedJournal:

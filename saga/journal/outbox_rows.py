@@ -82,6 +82,12 @@ def decode_event(payloads: Payloads, row: SagaOutboxRow) -> OutboxEvent:
     return codec.unframe(payloads.decode(row.payload, "the row"), _event_decoder, _LOCATION)
 
 
+def check_row(payloads: Payloads, row: SagaOutboxRow) -> None:
+    """Raise `ValueError` if this process cannot read a row."""
+    decode = decode_event if RowKind(row.kind) is RowKind.EVENT else decode_start
+    decode(payloads, row)
+
+
 def _validate_id(saga_id: str) -> str:
     if "\0" in validate_saga_id(saga_id):
         raise invalid_data_error(

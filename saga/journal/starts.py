@@ -6,8 +6,9 @@ An enqueued saga is a start record without an entry, stored with the time at whi
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime, timedelta
+from functools import partial
 from math import ceil
 from typing import Any
 
@@ -167,15 +168,37 @@ async def enqueue_by_name(
     """
     body = build_input_record(name, arguments, service, at_ms, ahead_ms)
     saga_id = None if saga_id is None else validate_saga_id(saga_id)
+    explain_foreign = partial(explain_other_service, service=service)
+    start, recorded, reason = await write_under_free_id(
+        journal, name, saga_id, body, lambda: RunId(str(uuid7())), explain_foreign, seconds=seconds
+    )
+    if recorded.run != start.run:
+        check_same_saga(recorded, start, reason)
+    return recorded, recorded.run == start.run
+
+
+async def write_under_free_id(
+    journal: Journal,
+    name: str,
+    saga_id: str | None,
+    body: codec.SagaStartRecord,
+    generate_run: Callable[[], RunId],
+    explain_foreign: Callable[[SagaStart], str],
+    *,
+    seconds: float,
+) -> tuple[SagaStart, SagaStart, str]:
+    """Write a start under its id, or under ID@SERVICE if another service has that.
+
+    Returns the start, the record that is stored under its id, and why that is another service's.
+    """
+    service = body.service.name if body.service else ""
     for candidate in (saga_id, f"{saga_id}@{service}"):
-        start = build_start(name, candidate, RunId(str(uuid7())), body)
+        start = build_start(name, candidate, generate_run(), body)
         recorded = await write_start(journal, start, seconds)
-        if recorded.run == start.run:
-            return recorded, True
-        if not (reason := explain_other_service(recorded, service)):
+        reason = "" if recorded.run == start.run else explain_foreign(recorded)
+        if not (reason and service):
             break
-    check_same_saga(recorded, start, reason)
-    return recorded, False
+    return start, recorded, reason
 
 
 def explain_other_service(recorded: SagaStart, service: str) -> str:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 
 from syncpoint.coordinator.coordinator import Coordinator
@@ -55,6 +56,8 @@ from .driver import SagaDriver
 from .election import WorkerElection
 from .event_delivery import EventDeliveries
 from .journal_polls import JournalPoller
+from .outbox_mover import OutboxMover, list_outboxes
+from .outbox_writer import OutboxWriter
 from .outcomes import OutcomeWaiters
 from .purging import SagaPurger
 from .row_waits import RowWaits
@@ -67,6 +70,14 @@ START_CONCURRENCY = 256
 
 TIMEOUT_PARTS = 10
 """A long turn of the event loop uses up at most one of this many parts of a start's timeout."""
+
+
+@dataclass
+class _LastStart:
+    """When the log last confirmed a start, and whether one has timed out since."""
+
+    confirmed_at: float = 0.0
+    has_timed_out: bool = False
 
 
 class SagaEngine:
@@ -190,9 +201,14 @@ class SagaEngine:
         )
         self._purger = SagaPurger(coordinator, transactions, journal, election)
 
+        writer = OutboxWriter(transactions, registry, journal, clock, queue, self.deliveries)
+        outboxes = list_outboxes(coordinator)
+        self.mover = OutboxMover(
+            outboxes, coordinator.cluster, transactions, registry, election, writer
+        )
+
         self._start_slots = asyncio.Semaphore(START_CONCURRENCY)
-        self._start_confirmed_at = 0.0
-        self._start_timed_out = False  # since the last confirmation
+        self._last_start = _LastStart()
 
     def start(self) -> None:
         """Start the background tasks. Idempotent."""
@@ -232,6 +248,7 @@ class SagaEngine:
         """Let running steps end within the drain timeout. Call `abort` afterwards."""
         # First, so that no scan or claim adds a driver while the others drain.
         await self.tasks.close()
+        await self.mover.tasks.close()
         drivers = list(self.drivers.values())
         if drivers:
             draining = [asyncio.create_task(driver.drain()) for driver in drivers]
@@ -244,6 +261,7 @@ class SagaEngine:
     def abort(self, error: BaseException) -> None:
         """Stop immediately, and raise `error` in every caller that waits for a saga."""
         self.tasks.abort(error)
+        self.mover.tasks.abort(error)
         self.takeovers.drop_suspects()
         for driver in list(self.drivers.values()):
             driver.drop()
@@ -269,15 +287,15 @@ class SagaEngine:
         async with self._start_slots:
             self.tasks.raise_if_stopped()
             seconds = timeout
-            if self._start_timed_out:
-                seconds -= clock() - max(queued_at, self._start_confirmed_at)
+            if self._last_start.has_timed_out:
+                seconds -= clock() - max(queued_at, self._last_start.confirmed_at)
             if seconds <= 0:
                 raise unconfirmed_start_error(start, timeout)
             started = self._add_driver(start, saga, context, body, ()).begin()
 
             def give_up() -> None:
                 if not started.done():
-                    self._start_timed_out = True
+                    self._last_start.has_timed_out = True
                     started.set_exception(unconfirmed_start_error(start, timeout))
 
             try:
@@ -285,8 +303,8 @@ class SagaEngine:
             except BaseException:
                 self.watched.schedule_retake(start.run)  # the write may still be applied
                 raise
-            self._start_timed_out = False
-            self._start_confirmed_at = clock()
+            self._last_start.has_timed_out = False
+            self._last_start.confirmed_at = clock()
             return stored
 
     async def enqueue(self, start: SagaStart) -> SagaStart:

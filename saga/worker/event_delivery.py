@@ -13,6 +13,7 @@ import logging
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 
 import msgspec
 
@@ -20,7 +21,6 @@ from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.errors import (
     CoordinatorClosed,
     LogUnavailable,
-    PayloadCodecError,
     TransactionError,
 )
 from syncpoint.coordinator.log.journal import Journal
@@ -118,12 +118,8 @@ class EventDeliveries:
             LogUnavailable: The log did not respond. Repeating the delivery is safe.
             ValueError: A record is damaged, too new, or encoded by another payload codec.
         """
-        # Another service may lack this process's codec, so its plain events must stay plain.
-        plain = envelopes.without_payload_codec(self._journal)
-        try:
-            return await self._deliver_through(plain, run, is_visible=is_visible)
-        except PayloadCodecError:
-            return await self._deliver_through(self._journal, run, is_visible=is_visible)
+        deliver = partial(self._deliver_through, run=run, is_visible=is_visible)
+        return await envelopes.write_plain_if_possible(self._journal, deliver)
 
     async def _deliver_through(self, journal: Journal, run: RunId, *, is_visible: bool) -> bool:
         found = await journal.find_saga(run)
@@ -133,13 +129,13 @@ class EventDeliveries:
         if body.after and not is_visible and await self._engine.visibility.wait([body.after], 0):
             return False
         for recipient in msgspec.msgpack.decode(body.arguments, type=list[Recipient]):
-            await self._append(journal, recipient)
+            await self.append(journal, recipient)
         # Ended last, so that a scan repeats a delivery that a crash has interrupted.
         done = (SagaFinished(SagaState.COMPLETED),)
         await store.append_events(journal, run, found.entries, done, self._clock.now_ms)
         return True
 
-    async def _append(self, journal: Journal, recipient: Recipient) -> None:
+    async def append(self, journal: Journal, recipient: Recipient) -> None:
         """Write a saga's new events in one entry, and report those that it can no longer take."""
         counts = self._engine.stats.sagas.committed_events
         dropped: Sequence[tuple[EventSent, str]]

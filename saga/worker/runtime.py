@@ -15,6 +15,7 @@ from . import evictable_function
 from .clock import WorkerClock
 from .engine import SagaEngine
 from .extension import list_runtimes
+from .outbox_mover import list_outboxes
 from .steps.executor import no_barriers_error
 
 
@@ -50,6 +51,15 @@ class SagaRuntime:
             with suppress(LogUnavailable):  # the keys of the first steps depend on the members
                 await self.coordinator._require_engine().cluster.live_member_ids()
             self.engine()
+        elif self._moves_rows and list_outboxes(self.coordinator):
+            self.engine()
+
+    @property
+    def _moves_rows(self) -> bool:
+        """A service without saga functions moves the rows that it stores for other services."""
+        registry = self.registry
+        is_service = registry.functions or registry.services.name or registry.has_remote_sagas
+        return registry.runs_sagas and bool(is_service)
 
     async def close(self) -> None:
         """Drain and stop the saga engines. Called when the coordinator is about to close.
@@ -92,4 +102,6 @@ class SagaRuntime:
         # Without saga functions, this process only queries sagas.
         if self.registry.functions and self.registry.runs_sagas:
             self.current_engine.start()
+        if self._moves_rows:
+            self.current_engine.mover.start()
         return self.current_engine

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from hashlib import sha256
+from typing import Protocol
 
 from .quoting import escape_literal
-from .session import StoreSession
+from .session import Rows
 from .sql import INCARNATION
 
 SPARE_CONNECTIONS = 20
@@ -37,6 +38,14 @@ _LIMIT_SILENCE = (
 )
 
 
+class ListeningSession(Protocol):
+    """A connection that is used only for listening; see `ScriptRunner`."""
+
+    async def query(self, script: str, seconds: float, /) -> Sequence[Rows]: ...
+
+    async def receive(self, deadline: float, /) -> tuple[str, str]: ...
+
+
 def name_channel(schema: str, channel: str) -> str:
     """Return an identifier that differs between the logs of one database."""
     digest = sha256(f"{schema}/{channel}".encode(errors="replace")).hexdigest()
@@ -53,15 +62,16 @@ def notify_sql(schema: str, messages: Collection[tuple[str, str]]) -> str:
 
 
 async def receive_notifications(
-    session: StoreSession,
-    schema: str,
-    channels: Collection[str],
+    session: ListeningSession,
+    names: Mapping[str, str],
     deliver: Callable[[str, str], None],
     is_suitable: Callable[[int, int], bool],
     seconds: float,
 ) -> None:
-    """Deliver notifications for as long as `is_suitable` accepts the row of `INSPECT_SERVER`."""
-    names = {name_channel(schema, channel): channel for channel in channels}
+    """Deliver notifications for as long as `is_suitable` accepts the row of `INSPECT_SERVER`.
+
+    `names` has the channel to report for each identifier to listen to.
+    """
     await session.query("; ".join([_LIMIT_SILENCE, *(f"LISTEN {name}" for name in names)]), seconds)
     while True:  # checked immediately, since other processes may have connected at the same time
         ((row,),) = await session.query(INSPECT_SERVER, seconds)

@@ -10,11 +10,11 @@ from typing import Any
 from syncpoint.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, one_line
 from syncpoint.coordinator.runtime.log_setup import get_sqlstate
+from syncpoint.coordinator.stores.postgresql.planner import SET_INDEX_SCAN
 from syncpoint.coordinator.transaction.transaction import RunningTransaction, as_running
 
 from ..outbox.consumer_tables import TABLES, describe_fix
 from ..outbox.outbox import Outbox, fetch_rows
-from ..outbox.planner import SET_INDEX_SCAN
 from .failures import ClientFailed
 from .positions import PositionChanged
 

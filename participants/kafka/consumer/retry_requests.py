@@ -23,12 +23,12 @@ from typing import NamedTuple
 from aiokafka import TopicPartition
 
 from syncpoint.coordinator.stores.postgresql.ddl import READ_WRITE
+from syncpoint.coordinator.stores.postgresql.planner import SET_INDEX_SCAN
 from syncpoint.coordinator.stores.postgresql.quoting import ascii_text
 from syncpoint.coordinator.transaction.retries import backoff_delay
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
 from ..outbox.consumer_tables import OF_GROUP, REQUEST_TABLE, RETRY_REQUESTS
-from ..outbox.planner import SET_INDEX_SCAN
 from .database import ConsumerDatabase
 from .positions import PositionChanged
 

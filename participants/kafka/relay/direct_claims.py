@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from syncpoint.coordinator.stores.postgresql.planner import PLANNER_SETTINGS
 from syncpoint.coordinator.stores.postgresql.quoting import escape_literal, int_array_literal
 
 from ..outbox.outbox import (
@@ -29,7 +30,6 @@ from ..outbox.outbox import (
     fetch_rows,
     parse_rows,
 )
-from ..outbox.planner import PLANNER_SETTINGS
 from .direct_protocol import RoundIntent, RoundProducer
 from .intents import DELETE_WITH_ROWS, DIRECT_LOG, IS_LEASED, intent_participant
 from .probe import ProbeTarget

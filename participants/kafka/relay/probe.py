@@ -12,6 +12,7 @@ import asyncio
 import math
 from typing import Any, NamedTuple
 
+from syncpoint.coordinator.stores.postgresql.planner import SET_ORDERED_SCAN
 from syncpoint.coordinator.stores.postgresql.quoting import (
     escape_identifier,
     escape_literal,
@@ -19,7 +20,6 @@ from syncpoint.coordinator.stores.postgresql.quoting import (
 )
 
 from ..outbox.outbox import TABLE, Outbox, fetch_rows
-from ..outbox.planner import SET_ORDERED_SCAN
 from .intents import IS_LEASED, intent_participant
 from .outbox_floor import MIN_ID, SOURCE, OutboxFloor
 

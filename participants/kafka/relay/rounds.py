@@ -33,6 +33,7 @@ from syncpoint.coordinator.runtime.log_setup import describe_error_type, emit, r
 from syncpoint.coordinator.runtime.retry import exponential_delay
 from syncpoint.coordinator.runtime.scheduling import bind_clock
 from syncpoint.coordinator.runtime.workloads import running_as
+from syncpoint.coordinator.stores.postgresql.planner import PLANNER_SETTINGS
 from syncpoint.coordinator.transaction.context import require_running
 from syncpoint.coordinator.transaction.transaction import as_running
 
@@ -48,7 +49,6 @@ from ..outbox.outbox import (
     fetch_rows,
     parse_rows,
 )
-from ..outbox.planner import PLANNER_SETTINGS
 from ..participant import Kafka
 from ..producer.records import DefaultLimit
 from . import standby

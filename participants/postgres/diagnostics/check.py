@@ -33,7 +33,7 @@ from ..connection.factory import (
     explain_connect_error,
     find_incompatibility,
 )
-from ..sql import barrier_table, fence_table
+from ..sql import barrier_table, fence_table, saga_outbox_table
 from ..sql.responses import DatabaseUnavailable
 from ..sql.statements import REPLICATED, BeginOptions
 from ..twophase.completion import COMPLETION_CONNECTIONS
@@ -888,7 +888,8 @@ def build_schema(
             yield reader
             await reader.end()
 
-    groups = (fence_table.DEFINITION, barrier_table.DEFINITION, lra_table.DEFINITION)
+    saga_outbox = msgspec.structs.replace(saga_outbox_table.DEFINITION, is_optional=True)
+    groups = (fence_table.DEFINITION, barrier_table.DEFINITION, lra_table.DEFINITION, saga_outbox)
     return PostgresSchema(
         (name,),
         groups,

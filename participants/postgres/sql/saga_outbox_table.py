@@ -1,4 +1,4 @@
-"""The definition of the saga outbox table, and its INSERT. See `coordinator.saga_outbox`. No I/O.
+"""The definition of the saga outbox table, and its SQL. See `coordinator.saga_outbox`. No I/O.
 
 `retry_at` is `-infinity` in a new row, and `infinity` in one that is held finally. One index thus
 gives the new rows in order, and the held ones by their time, and neither kind slows the other.
@@ -6,10 +6,13 @@ gives the new rows in order, and the held ones by their time, and neither kind s
 
 from __future__ import annotations
 
+from collections.abc import Collection, Sequence
 from typing import Any
 
-from syncpoint.coordinator.saga_outbox import SagaOutboxRow
+from syncpoint.coordinator.saga_outbox import Hold, RowFilter, RowKind, SagaOutboxRow
 from syncpoint.coordinator.stores.postgresql.ddl import READ_WRITE, Grant, TableGroup
+from syncpoint.coordinator.stores.postgresql.planner import SET_ORDERED_SCAN
+from syncpoint.coordinator.stores.postgresql.quoting import ascii_text
 
 TABLE = "syncpoint_saga_outbox"
 CHANNEL = TABLE
@@ -35,6 +38,26 @@ CREATE INDEX IF NOT EXISTS {TABLE}_due ON {TABLE} (cluster, retry_at, id)"""
 DEFINITION = TableGroup(CREATE, (Grant(READ_WRITE, TABLE),))
 """Senders need INSERT; workers need the rest."""
 
+FIND = f"SELECT 1 WHERE to_regclass('{TABLE}') IS NOT NULL"
+
+MAX_BATCH_BYTES = 16 * 1024 * 1024
+
+# A serializable read would conflict with the inserts of an application's serializable transactions.
+_BEGIN = (
+    "SET TRANSACTION ISOLATION LEVEL READ COMMITTED, READ WRITE; "
+    f"SET LOCAL lock_timeout = '1s'; {SET_ORDERED_SCAN}"
+)
+_TEXTS = ("service", "target_service", "saga", "kind", "name", "coalesce(problem, '')")
+_COLUMNS = ", ".join(
+    [
+        "id",
+        "encode(payload, 'hex')",
+        *(f"encode(convert_to({text}, 'UTF8'), 'hex')" for text in _TEXTS),
+    ]
+)
+_AGE = "(extract(epoch FROM now()) - extract(epoch FROM created_at))"
+_NEXT_RETRY = f"now() + make_interval(secs => least(greatest({_AGE} / 4, 1), 60))"
+
 _INSERT = (
     f"INSERT INTO {TABLE} (cluster, service, target_service, saga, kind, name, payload, start_ms) "
     "SELECT %s, %s, %s, %s, %s, %s, %s, %s"
@@ -58,3 +81,74 @@ def build_insert(row: SagaOutboxRow, *, notifies: bool) -> tuple[str, list[Any]]
         row.payload,
         row.start_ms,
     ]
+
+
+def read_due_sql(rows: RowFilter, limit: int, retries: int) -> str:
+    """Return the transaction of `SagaOutbox.read_due`. Large rows end the batch early."""
+    condition = f"cluster = {ascii_text(rows.cluster)} AND {_match_service(rows)}"
+    return f"""{_BEGIN}
+SELECT {_COLUMNS} FROM (
+    SELECT *, sum(octet_length(payload)) OVER (ORDER BY id) - octet_length(payload) AS earlier_bytes
+      FROM {TABLE} WHERE {condition} AND retry_at = '-infinity' ORDER BY id LIMIT {limit:d}
+) AS new WHERE earlier_bytes < {MAX_BATCH_BYTES}
+UNION ALL (
+    SELECT {_COLUMNS} FROM {TABLE}
+     WHERE {condition} AND retry_at > '-infinity' AND retry_at <= now()
+     ORDER BY retry_at LIMIT {retries:d})"""
+
+
+def read_sagas_sql(rows: RowFilter, sagas: Collection[str], limit: int, *, held_only: bool) -> str:
+    """Return the transaction of `SagaOutbox.read_sagas`."""
+    # The table cannot store such an id.
+    ids = _text_array([saga for saga in sagas if "\0" not in saga])
+    # Written so that only the primary key applies, whatever the statistics say.
+    state = "isfinite(retry_at)" if held_only else "retry_at <> 'infinity'"
+    return f"""{_BEGIN}
+SELECT {_COLUMNS} FROM unnest({ids}) AS wanted (saga_id), LATERAL (
+    SELECT * FROM {TABLE}
+     WHERE saga = saga_id AND {state} AND (cluster = {ascii_text(rows.cluster)}) IS TRUE
+       AND {_match_service(rows)}
+     ORDER BY id LIMIT {limit:d}) AS found"""
+
+
+def parse_row(cluster: str, columns: Sequence[str | None]) -> SagaOutboxRow:
+    """Convert a row of a read, which omits `start_ms`."""
+    row_id, payload, *texts = (column or "" for column in columns)
+    service, target, saga, kind, name, problem = (bytes.fromhex(text).decode() for text in texts)
+    data = bytes.fromhex(payload)
+    return SagaOutboxRow(cluster, service, target, saga, kind, name, data, 0, int(row_id), problem)
+
+
+def settle_sql(moved: Sequence[SagaOutboxRow], holds: Sequence[Hold]) -> str:
+    """Return the transaction of `SagaOutbox.settle`."""
+    statements = [f"DELETE FROM {TABLE} WHERE {_match_rows(moved)}"] if moved else []
+    for problem, is_final in dict.fromkeys((hold.problem, hold.is_final) for hold in holds):
+        rows = [hold.row for hold in holds if (hold.problem, hold.is_final) == (problem, is_final)]
+        retry_at = "'infinity'" if is_final else _NEXT_RETRY
+        statements.append(
+            f"UPDATE {TABLE} SET problem = {ascii_text(problem)}, retry_at = {retry_at} "
+            f"WHERE {_match_rows(rows)}"
+        )
+    return _BEGIN + "; ".join(statements)
+
+
+def _match_rows(rows: Sequence[SagaOutboxRow]) -> str:
+    """Return a condition for these rows. It skips a locked one, which a later round reads again."""
+    keys = ", ".join(f"({ascii_text(row.saga)}, {row.id:d})" for row in rows)
+    return f"""ctid = ANY(ARRAY(
+    SELECT found.ctid FROM (VALUES {keys}) AS wanted (saga_id, row_id), LATERAL (
+        SELECT ctid FROM {TABLE} WHERE saga = saga_id AND id = row_id FOR UPDATE SKIP LOCKED
+    ) AS found))"""
+
+
+def _match_service(rows: RowFilter) -> str:
+    services = _text_array(rows.services)
+    unnamed = f"kind <> '{RowKind.START}' OR name = ANY({_text_array(rows.functions)})"
+    return (
+        f"(service = ANY({services}) OR target_service = ANY({services}) "
+        f"OR service = '' AND ({unnamed})) AND service <> ALL({_text_array(rows.skipped_senders)})"
+    )
+
+
+def _text_array(texts: Collection[str]) -> str:
+    return f"ARRAY[{', '.join(map(ascii_text, texts))}]::text[]"

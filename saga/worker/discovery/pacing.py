@@ -156,15 +156,23 @@ class QueuePacer:
         idle_seconds = self._engine.loop.time() - self._worked_at
         interval = self._engine.settings.sweep_interval
         is_standby = self._job.is_holder and not (is_first or self._is_active)
-        longest = interval if is_standby else interval / 2
-        if self._is_active or (is_first and idle_seconds < FREQUENT_POLL_SWEEPS * interval):
-            longest = interval / FREQUENT_POLLS_PER_SWEEP
-        if self._is_active and is_first:
-            longest /= 2
-        delay = min(max(idle_seconds / 8, MIN_POLL_INTERVAL), longest)
+        delay = choose_poll_delay(idle_seconds, interval, is_first=is_first, is_standby=is_standby)
         delay = FULL_POLL_INTERVAL if self.is_full else max(delay, self._poll_seconds)
         # The minimum lets a batch collect, and keeps a stream of wake-ups from spinning.
         return Pause(delay, MIN_POLL_INTERVAL)
+
+
+def choose_poll_delay(
+    idle_seconds: float, sweep_interval: float, *, is_first: bool, is_standby: bool = False
+) -> float:
+    """Return the pause of a job that last had work `idle_seconds` ago."""
+    is_active = idle_seconds < CALL_SWEEPS * sweep_interval
+    longest = sweep_interval if is_standby else sweep_interval / 2
+    if is_active or (is_first and idle_seconds < FREQUENT_POLL_SWEEPS * sweep_interval):
+        longest = sweep_interval / FREQUENT_POLLS_PER_SWEEP
+    if is_active and is_first:
+        longest /= 2
+    return min(max(idle_seconds / 8, MIN_POLL_INTERVAL), longest)
 
 
 def _name_channel(function: str) -> str:

@@ -9,10 +9,10 @@ import msgspec
 import psycopg
 import pytest
 
+from syncpoint.coordinator.stores.postgresql.planner import PLANNER_SETTINGS
 from syncpoint.kafka import Relay
 from syncpoint.participants.kafka.outbox import outbox
 from syncpoint.participants.kafka.outbox.outbox import fetch_rows
-from syncpoint.participants.kafka.outbox.planner import PLANNER_SETTINGS
 from syncpoint.participants.kafka.producer.records import Batch
 from syncpoint.participants.kafka.relay import commits, intents, outbox_floor, probe, rounds, waits
 from tests.support.marks import long
