@@ -117,7 +117,7 @@ def _apply_global_options(
     if show_version:
         print(f"{PROGRAM} {RELEASE}")
         raise typer.Exit
-    configure_logging("debug" if verbose else "warning")
+    configure_logging("debug" if verbose else "warning", is_default=not verbose)
     if context.invoked_subcommand is None:
         print(context.get_help())
 

@@ -112,9 +112,10 @@ def command(
 
         @functools.wraps(function)
         def run(*, log_level: LogLevel | None, log_format: LogFormat | None, **values: Any) -> int:
-            if log_level is None and not is_debug_enabled():
+            is_default = log_level is None
+            if is_default and not is_debug_enabled():
                 log_level = default_level
-            configure_logging(log_level, log_format or "text")
+            configure_logging(log_level, log_format or "text", is_default=is_default)
             set_message_format(log_format or "text")
             if "options" in own:
                 options_type = own["options"].annotation
