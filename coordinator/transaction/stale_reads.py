@@ -75,7 +75,7 @@ class CallTables:
         self.downstream_reads = TableSet()
         """The reads of the services that it has called, which make their own declarations."""
         self.hidden_reads = TableSet()
-        """`ANY_TABLE` for each database that cannot list a failed call's reads, also downstream.
+        """What a failed call may have read, also downstream, where a database cannot list it.
 
         They count only for a declared refusal. Otherwise they would hide the cause of the abort.
         """
@@ -143,9 +143,16 @@ class CallHistory:
         for database in {*reads, *writes}:
             for read, reader in self._last_readers.get(database, {}).items():
                 for written, writer in self._first_writers.get(database, {}).items():
-                    if writer < reader and (read == written or ANY_TABLE in (read, written)):
+                    if writer < reader and _may_be_same_table(read, written):
                         return _explain(database, read, reader[1], written, writer[1])
         return ""
+
+
+def _may_be_same_table(read: str, written: str) -> bool:
+    if read == written or ANY_TABLE in (read, written):
+        return True
+    # A hidden read has no schema, and is in lower case without quotes.
+    return read == written.replace('"', "").lower().partition(".")[2]
 
 
 def _explain(database: str, read: str, reader: str, written: str, writer: str) -> str:

@@ -77,6 +77,12 @@ async def test_transaction_passes_through_a_service_of_0_9_0(
                 await shop.call()
             assert await shop.settled() == (40, 160)
 
+            # Without a declaration, the same refusal aborts in both releases.
+            shop = Shop(log, (database, second_database), payments, old_url)
+            with pytest.raises(TransactionAborted, match="answered 409 after it had begun"):
+                async with shop.coordinator, shop.client, shop.coordinator.transaction():
+                    await shop.call(status=409)
+
             # The service of 0.9.0 reads the votes of an overloaded one as a retryable refusal.
             payments.before = reject
             shop = Shop(log, (database, second_database), payments, old_url, secrets)

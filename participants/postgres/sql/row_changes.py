@@ -48,6 +48,10 @@ class RowChanges:
         names = {name for name, is_insert in self._begins_with_insert.items() if is_insert}
         return [table for table in written if _is_among(table, names)]
 
+    def list_missed_names(self) -> list[str]:
+        """Like `list_missed`, if the written tables are unknown. The names have no schema."""
+        return [name.rpartition(".")[2] for name in self._missed - self._inserted]
+
     def list_missed(self, written: Iterable[str]) -> list[str]:
         """Return the written tables in which a statement found no row.
 

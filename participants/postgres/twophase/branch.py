@@ -205,8 +205,11 @@ class PostgresBranch:
 
     def _note_hidden_reads(self, server_info: PostgresServerInfo) -> None:
         changes = self._context.row_changes
-        if self._tables is not None and changes is not None and changes.has_query:
-            self._tables.hidden_reads.add(_identify_database(server_info), [ANY_TABLE])
+        if self._tables is not None and changes is not None:
+            database = _identify_database(server_info)
+            self._tables.hidden_reads.add(database, changes.list_missed_names(), NEW_ROWS)
+            if changes.has_query:
+                self._tables.hidden_reads.add(database, [ANY_TABLE])
 
     def note_tables_so_far(self, value: str | None) -> None:
         """Note the value of `table_locks.READS_AND_WRITES` from just before a reload."""

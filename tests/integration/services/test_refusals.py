@@ -20,8 +20,11 @@ from sqlalchemy.orm import Session
 
 from syncpoint import ConfigurationError, Coordinator, OutcomeUnknown, TransactionAborted
 from syncpoint.http import Services, WSGITransactionMiddleware
+from syncpoint.kafka import Kafka
 from syncpoint.participants.http.messages import CALL_HEADER, VOTES_HEADER
+from syncpoint.participants.kafka.outbox.table import ORDERED_DEFINITION
 from syncpoint.postgres import PostgreSQL
+from syncpoint.testing import crash_at
 from tests.support.participants.http.lossy_proxy import lossy_proxy
 from tests.support.participants.http.services import (
     SECRET,
@@ -32,7 +35,9 @@ from tests.support.participants.http.services import (
     serving,
     serving_wsgi,
 )
+from tests.support.participants.kafka.outbox import UNREACHABLE_BROKER
 from tests.support.participants.postgres.orm import sqlalchemy_url
+from tests.support.servers.kafka import read_committed
 from tests.support.servers.postgres import query
 from tests.support.waiting import PATIENCE
 
@@ -252,6 +257,64 @@ async def test_refusal_undoes_the_calls_that_it_has_made(chain, is_rollback_lost
         assert (await caller.client.post("/refuse")).status_code == 409
         assert len(caller.in_doubt()) == is_rollback_lost
     assert await caller.settled() == (70, 100)
+
+
+@pytest.mark.parametrize(("point", "balance"), [("decide:before", 100), ("decide:after", 70)])
+async def test_recovery_never_commits_a_refused_call(chain, point, balance):
+    proxy, caller = chain
+    proxy.refuses_orders = True  # so a branch of the refused call is still prepared
+    async with crash_at(caller.coordinator, point), caller.coordinator.transaction():
+        await caller.take()
+        await caller.client.post("/refuse")
+    await caller.coordinator.open()
+    assert await caller.settled() == (balance, 100)
+
+
+async def test_commit_in_the_logs_database_leaves_out_a_refused_call(database, second_database):
+    payments = Payments(database, second_database)
+    async with payments.coordinator, serving(payments.app) as url:
+        shop = Shop(database, (database, second_database), payments, url, refusals=[409])
+        async with shop.coordinator, shop.client, shop.coordinator.transaction():
+            await shop.take()
+            await shop.call(status=409)
+    assert await shop.settled() == (70, 100)
+
+
+async def send_refused_and_accepted(log, database, events, topic, own=None):
+    """Have a service send in two calls. `own` is the caller's producer, which sends too."""
+    payments = Payments(log, database, events)
+
+    @payments.app.post("/send")
+    async def send(value: str, status: int):
+        await events.send(topic, value.encode())
+        return Response(status_code=status)
+
+    async with payments.coordinator, serving(payments.app) as url:
+        services = Services("services", url, secret=SECRET, refusals=[409])
+        participants = [services, own] if own else [services]
+        caller = Coordinator(log, cluster="shop", participants=participants, settings=SETTINGS)
+        client = httpx.AsyncClient(transport=services.transport(), base_url=url, timeout=PATIENCE)
+        async with caller, client, caller.transaction():
+            await client.post("/send?value=refused&status=409")
+            await client.post("/send?value=accepted&status=200")
+            if own:
+                await own.send(topic, b"caller")
+
+
+async def test_refusal_discards_its_records(log, database):
+    query(database, ORDERED_DEFINITION.create_sql)
+    events = Kafka("events", UNREACHABLE_BROKER, mode="outbox", outbox="ledger")
+    await send_refused_and_accepted(log, database, events, "orders")
+    assert query(database, "SELECT value FROM syncpoint_outbox") == [(b"accepted",)]
+
+
+async def test_delegated_commit_leaves_out_refused_records(log, database, broker, topic):
+    servers = broker.bootstrap_servers
+    events = Kafka("events", servers, mode="prepared")
+    own = Kafka("own", servers, mode="last_resource")
+    await send_refused_and_accepted(log, database, events, topic, own)
+    records = await read_committed(servers, topic)
+    assert sorted(record.value for record in records) == [b"accepted", b"caller"]
 
 
 async def test_refusal_after_work_outside_the_transaction_is_reported(chain):

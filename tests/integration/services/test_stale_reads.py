@@ -329,6 +329,7 @@ async def test_declared_refusal_aborts_if_it_may_be_due_to_a_stale_read(cluster,
         ([SUM], REFUSAL),
         ([UPDATE], MISS),
         ([SUM, DUPLICATE], HIDDEN),
+        (["SAVEPOINT a", UPDATE, "ROLLBACK TO a"], "no row to update .* in table charge"),
         (["SAVEPOINT a", SUM, "ROLLBACK TO a"], HIDDEN),
     ]:
         async with cluster.refused(message):
@@ -344,6 +345,7 @@ async def test_declared_refusal_that_needs_no_earlier_write_continues(cluster, l
         await cluster.call(INSERT, status=409)
         await cluster.call(SUM, INSERT)  # the writes of refused calls do not count
         await cluster.call(INSERT, DUPLICATE)
+        await cluster.call("UPDATE customer SET total = 1 WHERE id = 0", DUPLICATE)
         await cluster.call("SELECT * FROM customer", INSERT, status=409)
         await cluster.call(SUM, DUPLICATE, independent=True)
     assert await count_charges(ledger) == 1
