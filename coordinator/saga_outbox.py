@@ -9,11 +9,15 @@ A row that cannot be moved is *held*: it stays in the table with the reason and 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Coroutine, Sequence
 from enum import StrEnum
-from typing import Protocol, runtime_checkable
+from typing import Any, Protocol, TypeVar, runtime_checkable
 
 import msgspec
+
+from .model import TransactionId
+
+_T = TypeVar("_T")
 
 
 class RowKind(StrEnum):
@@ -109,6 +113,33 @@ class SagaOutbox(Protocol):
 
     async def listen(self, wake: Callable[[], None]) -> None:
         """Call `wake` after some commits of rows. Return if listening is or becomes impossible."""
+
+    def create_sender(self, participants: Sequence[object]) -> SagaOutboxSender:
+        """Return a sender for the outboxes of all these participants, which need not be open."""
+
+
+class SagaOutboxSender(Protocol):
+    """Inserts rows on the application's connections. A *caller* is a result of `adapt`."""
+
+    def adapt(self, connection: object) -> Any:
+        """Wrap a connection for one call, in an object with the attribute `is_async`.
+
+        Raises:
+            ConfigurationError: The connection is not supported.
+        """
+
+    async def check(self, caller: Any) -> TransactionId | None:
+        """Return the global transaction that the caller has joined, or None for one of its own.
+
+        Raises:
+            TransactionError: It is in no transaction, or bypasses a global one.
+        """
+
+    async def store(self, caller: Any, row: SagaOutboxRow) -> None:
+        """Insert a row, after `check`. Raises `ConfigurationError` if no worker would read it."""
+
+    def run_blocking(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
+        """Run, in this thread, a coroutine that only uses a synchronous caller."""
 
 
 @runtime_checkable

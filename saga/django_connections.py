@@ -155,11 +155,18 @@ def _ask_waiting_thread() -> Future[str | None] | None:
 
 def _reject(subject: str, alias: str | None) -> None:
     if alias is not None:
+        connection = "connection" if alias == "default" else f"connections[{alias!r}]"
+        kind, _, name = subject.partition(" ")
+        call = (
+            f"{name}.using({connection}).enqueue(...)"
+            if kind == "saga"
+            else f"sagas.blocking.send(..., connection={connection})"
+        )
         raise ConfigurationError(
             f"{subject} was rejected in Django's atomic() block or ATOMIC_REQUESTS on {alias!r}, "
-            "whose rollback would not undo it: do the block's work in a transactional function, "
-            "replace ATOMIC_REQUESTS with syncpoint.django.atomic_requests(), or make the call "
-            "after the block, from a signal receiver or the admin with transaction.on_commit"
+            f"whose rollback would not undo it: write {call}, which commits with the block. Or do "
+            "the block's work in a transactional function, replace ATOMIC_REQUESTS with "
+            "syncpoint.django.atomic_requests(), or make the call after the block"
         )
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Generator
 from typing import Any, Protocol, TypeVar
 
 from syncpoint.coordinator.transaction.context import note_write
@@ -147,3 +147,11 @@ class BlockingHandleAdapter:
 
     def cancel(self, reason: str) -> None:
         self._wait(self._handle.cancel(reason))
+
+
+class AwaitableBlockingHandle(BlockingHandleAdapter):
+    """The result of an enqueue on a synchronous connection in a coroutine, which may await it."""
+
+    def __await__(self) -> Generator[Any, None, Handle[Any]]:
+        yield from ()
+        return self._handle

@@ -14,7 +14,7 @@ from typing import Any, cast
 import psycopg
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
-from syncpoint.coordinator.saga_outbox import Hold, RowFilter, SagaOutboxRow
+from syncpoint.coordinator.saga_outbox import Hold, RowFilter, SagaOutboxRow, SagaOutboxSender
 from syncpoint.coordinator.stores.postgresql import notifications
 from syncpoint.coordinator.stores.postgresql.ddl import ADMIN_FIX
 from syncpoint.coordinator.stores.postgresql.session import ScriptRunner
@@ -39,6 +39,12 @@ class PostgresSagaOutbox:
     def identity(self) -> str:
         """See `SagaOutbox.identity`."""
         return self._get_manager().server_info.identity
+
+    def create_sender(self, participants: Sequence[object]) -> SagaOutboxSender:
+        """See `SagaOutbox.create_sender`."""
+        from .sending.sagas import PostgresSagaSender  # most programs never need it
+
+        return PostgresSagaSender(participants)
 
     async def find_table(self) -> bool:
         """See `SagaOutbox.find_table`."""

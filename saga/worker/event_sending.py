@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError, NoSuchSaga, TransactionError
-from syncpoint.coordinator.log.journal import MAX_ENTRY_BYTES, Journal, SagaRun
+from syncpoint.coordinator.log.journal import MAX_ENTRY_BYTES, SagaRun
 from syncpoint.coordinator.model import Outcome, RunId, SagaStart
 from syncpoint.coordinator.runtime.asyncio_compat import running_loop
 from syncpoint.coordinator.transaction.context import active_transaction, note_write
@@ -28,6 +28,7 @@ from ..core.state import SagaJournalState
 from ..django_connections import ensure_outside_atomic
 from ..journal import codec, envelopes, store
 from .event_delivery import DELIVERY_WAIT, Recipient
+from .lookup import find_or_move_saga
 from .steps.step_context import check_can_send
 
 if TYPE_CHECKING:
@@ -60,7 +61,7 @@ async def send(
     if (transaction := active_transaction()) is not None:
         await _send_on_commit(engine, transaction, saga_id, service, sent)
         return
-    run = await store.resolve_saga_id(engine.journal, saga_id, service)
+    run = await find_or_move_saga(engine, saga_id, service)
     await engine.deliveries.deliver_before([run.start.run])
     timeout = engine.transactions.settings.timeout
     await store.send_event(engine.journal, run.start.saga, sent, timeout, engine.clock.now_ms)
@@ -83,7 +84,7 @@ async def _send_on_commit(
             f"event {sent.name} was sent inside a transaction of another coordinator, whose commit "
             "cannot carry it: send it outside"
         )
-    start, state = await _find_recipient(engine.journal, transaction, saga_id, service)
+    start, state = await _find_recipient(engine, transaction, saga_id, service)
     run, recipients = _outboxes.get(transaction) or (
         engine.clock.dated(RunId(engine.transactions.ids.generate())),
         {},
@@ -121,14 +122,14 @@ def _check_size(sent: EventSent, data: bytes) -> None:
 
 
 async def _find_recipient(
-    journal: Journal, transaction: RunningTransaction, saga_id: str, service: str
+    engine: SagaEngine, transaction: RunningTransaction, saga_id: str, service: str
 ) -> tuple[SagaStart, SagaJournalState]:
     """Find a saga in the log, or among those that the transaction starts. Raises `NoSuchSaga`."""
     starts = transaction.contents.sagas
     if start := starts.get(f"{saga_id}@{service}") or starts.get(saga_id):
         return start, SagaJournalState()
     try:
-        run = await store.resolve_saga_id(journal, saga_id, service)
+        run = await find_or_move_saga(engine, saga_id, service)
     except NoSuchSaga:
         plain_id, _, owner = saga_id.rpartition("@")
         if (start := starts.get(plain_id)) and store.get_service_name(SagaRun(start)) == owner:
@@ -136,7 +137,7 @@ async def _find_recipient(
         raise
     if run.is_forgotten:
         raise store.purged_saga_error(run.start.saga)
-    return run.start, await store.read_state(journal, run)
+    return run.start, await store.read_state(engine.journal, run)
 
 
 def _deliver_after_commit(engine: SagaEngine, transaction: RunningTransaction, run: RunId) -> None:

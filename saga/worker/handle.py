@@ -1,6 +1,7 @@
 """The implementations of `Handle`, which turn a saga's outcome into a result or an exception.
 
-A handle either refers to a run that this process started, or looks a saga up by its id.
+A handle either refers to a run that this process started, or looks a saga up by its id. A lookup
+moves a saga that still waits in the saga outbox, and never waits for a row to be committed.
 
 A waiting caller gets `CompensationFailed` for a parked compensation although the saga has not
 ended, because only an operator can change that. A saga that is parked, or cannot continue in this
@@ -20,6 +21,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from syncpoint.coordinator.errors import (
     CompensationFailed,
     LogUnavailable,
+    NoSuchSaga,
     SagaCompensated,
     SagaPurged,
     SagaTerminated,
@@ -45,12 +47,15 @@ from ..core.state import SagaJournalState
 from ..core.timeline import Timeline, read_timeline
 from ..definition.remote import RemoteDefinition
 from ..definition.saga import SagaDefinition
+from ..journal import starts
+from ..journal.codec import SagaStartRecord
 from ..journal.retention import get_purged_outcome, read_start_record
-from ..journal.store import catch_up, intervene, read_entries, resolve_saga_id
+from ..journal.store import catch_up, intervene, read_entries
 from ..serialization.exceptions import format_declared_error
 from . import event_sending
 from .child_sagas.awaited_children import AwaitedChildren, may_await_parked_child
 from .extension import list_runtimes
+from .lookup import find_or_move_saga
 from .steps.step_context import NULL_RESULT, current_step
 
 if TYPE_CHECKING:
@@ -437,10 +442,50 @@ class LookupHandle:
 
     async def _resolve(self) -> RunHandle:
         """Return the handle of the run that has this id. Raises `NoSuchSaga`."""
-        journal = self._runtime.engine().journal
         services = self._runtime.registry.services
-        start = (await resolve_saga_id(journal, self._id, services.name)).start
+        start = (await find_or_move_saga(self._runtime.engine(), self._id, services.name)).start
         saga = self._runtime.registry.find_saga(start.definition)
         if saga is not None and services.explain_foreign(read_start_record(start).service, saga):
             saga = None  # another service's function with the same name
         return RunHandle(self._runtime, saga, self._id, start.saga, start.run)
+
+
+class OutboxHandle(LookupHandle):
+    """A `Handle` for a saga that was stored in the saga outbox, and so has no run yet.
+
+    Args:
+        saga: The saga function or remote saga, if this process has one.
+        name: The name of the saga function in the log.
+        body: The start record, which a saga that is found under the id must match.
+    """
+
+    def __init__(
+        self,
+        runtime: SagaRuntime,
+        saga: SagaDefinition | None,
+        name: str,
+        saga_id: str,
+        body: SagaStartRecord,
+    ) -> None:
+        super().__init__(runtime, saga_id)
+        self._saga = saga
+        self._name = name
+        self._body = body
+
+    async def send(self, event: str, value: object = None, *, key: str | None = None) -> None:
+        await (await self._resolve()).send(event, value, key=key)
+
+    async def _resolve(self) -> RunHandle:
+        service = self._body.service.name if self._body.service else ""
+        try:
+            start = (await find_or_move_saga(self._runtime.engine(), self._id, service)).start
+        except NoSuchSaga:
+            raise NoSuchSaga(
+                self._id,
+                "the transaction that enqueued it is still open or was rolled back, or its row is "
+                "held in the saga outbox. Use its handle after the commit",
+            ) from None
+        requested = starts.build_start(self._name, start.saga, start.run, self._body)
+        starts.check_same_saga(start, requested, "")
+        kind = RemoteHandle if isinstance(self._saga, RemoteDefinition) else RunHandle
+        return kind(self._runtime, self._saga, self._id, start.saga, start.run)

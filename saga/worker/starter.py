@@ -31,10 +31,12 @@ from ..journal import codec, envelopes, starts
 from ..journal.retention import read_start_record
 from ..journal.store import find_run
 from ..replay.context_variables import as_optional
+from ..serialization.values import InputArguments
 from .child_sagas.children import choose_remote_id
 from .driver import SagaDriver
 from .extension import list_runtimes
 from .handle import RemoteHandle, RunHandle
+from .outbox_calls import OutboxCalls
 from .runtime import SagaRuntime
 from .steps import step_context
 from .steps.step_context import StepContext, current_step
@@ -50,6 +52,7 @@ class SagaStarter:
         self._coordinator = runtime.coordinator
         self._registry = runtime.registry
         self._services = runtime.registry.services
+        self.outbox = OutboxCalls(runtime, self.wait)
 
     async def start(
         self,
@@ -85,9 +88,7 @@ class SagaStarter:
         """
         await ensure_outside_atomic(f"saga {saga.name}")
         at_ms = starts.to_start_ms(at, self.runtime.engine().clock.now_ms())
-        variables = self._registry.context_variables.record(saga.name)
-        ahead_ms = _choose_ahead_ms(self._coordinator, ahead)
-        body = codec.SagaStartRecord(arguments, digest, context=variables, ahead_ms=ahead_ms)
+        body = self._build_record(saga, arguments, digest, ahead)
         if isinstance(saga, RemoteDefinition):
             return await self._start_remote(saga, saga_id, body, at_ms, key, detached=detached)
         enqueued = (
@@ -95,6 +96,36 @@ class SagaStarter:
         )
         body = replace(body, service=self._services.identity_for(saga), enqueued=enqueued)
         return await self._submit(saga.name, saga, saga_id, body, detached=detached)
+
+    def start_on_connection(
+        self,
+        connection: object,
+        saga: SagaDefinition,
+        saga_id: str | None,
+        arguments: bytes,
+        digest: str,
+        *,
+        at: datetime | timedelta | None,
+        ahead: timedelta | None,
+    ) -> Any:
+        """Enqueue a saga in the connection's transaction; see `SagaFunction.using`."""
+        caller = self.outbox.adapt_either(connection, saga.name)
+        at_ms = starts.to_start_ms(at, self.runtime.clock.now_ms())
+        body = self._build_record(saga, arguments, digest, ahead)
+        local = saga.substitute if isinstance(saga, RemoteDefinition) else saga
+        if local is not None:
+            service = self._services.identity_for(local)
+            body = replace(body, service=service, enqueued=codec.Enqueued(at_ms))
+        elif isinstance(saga, RemoteDefinition):
+            body = _export_record(saga, body, at_ms)
+        return self.outbox.enqueue(caller, (local or saga).name, saga, saga_id, body)
+
+    def _build_record(
+        self, saga: SagaDefinition, arguments: bytes, digest: str, ahead: timedelta | None
+    ) -> codec.SagaStartRecord:
+        variables = self._registry.context_variables.record(saga.name)
+        ahead_ms = _choose_ahead_ms(self._coordinator, ahead)
+        return codec.SagaStartRecord(arguments, digest, context=variables, ahead_ms=ahead_ms)
 
     async def enqueue(
         self,
@@ -108,16 +139,46 @@ class SagaStarter:
     ) -> Handle[Any]:
         """Enqueue a saga by name; see `Sagas.enqueue`."""
         await ensure_outside_atomic(f"saga {name}")
+        at_ms = starts.to_start_ms(at, self.runtime.engine().clock.now_ms())
+        saga, body = self._build_input_record(name, arguments, service, at_ms, ahead)
+        return await self._submit(name, saga, saga_id, body)
+
+    def enqueue_on_connection(
+        self,
+        caller: Any,
+        name: str,
+        arguments: Mapping[str, object] | None,
+        *,
+        saga_id: str | None,
+        service: str | None,
+        at: datetime | timedelta | None,
+        ahead: timedelta | None,
+    ) -> Any:
+        """Enqueue a saga by name, on a result of `OutboxCalls.adapt`."""
+        at_ms = starts.to_start_ms(at, self.runtime.clock.now_ms())
+        saga, body = self._build_input_record(name, arguments, service, at_ms, ahead)
+        if saga is not None:  # so that the caller's transaction fails, instead of the saga
+            saga.arguments_codec.encode_input(InputArguments(body.arguments))
+        return self.outbox.enqueue(caller, name, saga, saga_id, body)
+
+    def _build_input_record(
+        self,
+        name: str,
+        arguments: Mapping[str, object] | None,
+        service: str | None,
+        at_ms: int,
+        ahead: timedelta | None,
+    ) -> tuple[SagaDefinition | None, codec.SagaStartRecord]:
+        """Return the function of that name, if this process has it, and the start record."""
         is_own = service is None or self._services.has_name(service)
         service = self._services.name if service is None else service
-        at_ms = starts.to_start_ms(at, self.runtime.engine().clock.now_ms())
         ahead_ms = _choose_ahead_ms(self._coordinator, ahead)
         body = starts.build_input_record(name, arguments, service, at_ms, ahead_ms)
         saga = self._registry.find_saga(name) if is_own else None
         variables = self._registry.context_variables.record(name)
         if saga is None and not (is_own and service):
             variables = as_optional(variables)
-        return await self._submit(name, saga, saga_id, replace(body, context=variables))
+        return saga, replace(body, context=variables)
 
     async def _start_remote(
         self,
@@ -139,14 +200,7 @@ class SagaStarter:
             enqueued = codec.Enqueued(at_ms) if at_ms else None
             body = replace(body, service=self._services.identity_for(saga), enqueued=enqueued)
         else:
-            body = replace(
-                body,
-                arguments=remote.export_arguments(body.arguments),
-                service=ServiceIdentity(remote.service),
-                context=as_optional(body.context),
-                enqueued=codec.Enqueued(at_ms, is_input=True),
-                optional_arguments=remote.optional_parameters,
-            )
+            body = _export_record(remote, body, at_ms)
         name = (saga or remote).name
         handle = await self._submit(
             name, saga, saga_id, body, detached=detached, remote=remote, key=key_digest
@@ -328,6 +382,20 @@ async def link_to_parent(
     raise TransactionError(
         f"child saga {saga_id} was not started: {step.name} is being undone, or this process no "
         f"longer runs its saga. Use {function}.detached() for a saga that must start regardless"
+    )
+
+
+def _export_record(
+    remote: RemoteDefinition, body: codec.SagaStartRecord, at_ms: int
+) -> codec.SagaStartRecord:
+    """Convert a start record to the input of another service."""
+    return replace(
+        body,
+        arguments=remote.export_arguments(body.arguments),
+        service=ServiceIdentity(remote.service),
+        context=as_optional(body.context),
+        enqueued=codec.Enqueued(at_ms, is_input=True),
+        optional_arguments=remote.optional_parameters,
     )
 
 

@@ -16,7 +16,7 @@ from syncpoint.coordinator.transaction import context
 from ...local.connections import run_blocking
 from ...orm.interface import run_coroutine
 from ...postgres.sending.connections import CallerConnection
-from ...postgres.sending.writer import OutboxWriter, name_class
+from ...postgres.sending.writer import ConnectionWriter, name_class
 from .insert import build_insert, split_records
 from .outbox import Outbox, OutboxSend, SendFuture, complete_future
 
@@ -26,7 +26,7 @@ class ConnectionSender:
 
     def __init__(self, outbox: Outbox) -> None:
         self._outbox = outbox
-        self._writer = OutboxWriter(outbox, outbox.location)
+        self._writer = ConnectionWriter(outbox, outbox.location)
 
     def send(
         self, method: str, connection: object, validate: Callable[[], OutboxSend]

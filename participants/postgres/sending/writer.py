@@ -41,7 +41,7 @@ MAX_CACHED_CLASSES = 100
 """Each `sessionmaker` creates a class, and some applications create one for each request."""
 
 
-class OutboxWriter:
+class ConnectionWriter:
     """Stores the rows of one outbox on the connections that callers pass."""
 
     def __init__(self, outbox: OutboxTable, location: OutboxLocation) -> None:

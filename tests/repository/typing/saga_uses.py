@@ -8,6 +8,10 @@ from datetime import datetime
 from typing import assert_type
 from uuid import UUID
 
+from psycopg import AsyncConnection
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
+
 from syncpoint import Coordinator, Sagas, Unknown
 from syncpoint.participants.memory import Memory
 from syncpoint.saga.handles import BlockingHandle, Handle
@@ -187,3 +191,22 @@ async def methods(service: Service, order: Order) -> None:
     assert_type(await service.place(order), int)
     assert_type(await service.place.with_id("1").start(order), Handle[int])
     await service.release(1, order)
+
+
+async def on_connections(session: Session, connection: AsyncConnection) -> None:
+    # The connection decides whether the call is awaited, not the saga function.
+
+    @sagas.saga
+    async def place(order: Order) -> str:
+        return order.id
+
+    @sagas.saga
+    def count(order: Order) -> int:
+        return 1
+
+    order = Order("1")
+    assert_type(place.using(session).with_id("a").enqueue(order), BlockingHandle[str])
+    assert_type(count.with_id("a").using(session).enqueue(order), BlockingHandle[int])
+    assert_type(await place.with_id("a").using(connection).enqueue(order), Handle[str])
+    assert_type(await count.using(connection).enqueue(order), Handle[int])
+    assert_type(await count.using(AsyncSession()).enqueue(order), Handle[int])
