@@ -1,9 +1,9 @@
-"""Compare the CPU of `send(connection=...)` with that of a hand-written outbox.
+"""Compare the CPU of `send(connection=...)` and `using(...).enqueue()` with a hand-written row.
 
-A transaction has a read, two writes and a keyed JSON record. Each form has its own process and
-database, with fsync on, and no relay runs. The forms take turns, and a ratio is the median of the
-rounds' ratios. The CPU includes the server's backend, which can only be read on Linux. The rows are
-counted afterwards. The exit status is 1 if a target is missed.
+A transaction has a read, two writes, and a keyed JSON record or a saga with an id. Each form has
+its own process and database, with fsync on, and no relay or worker runs. The forms take turns, and
+a ratio is the median of the rounds' ratios. The CPU includes the server's backend, which can only
+be read on Linux. The rows are counted afterwards. The exit status is 1 if a target is missed.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from benchmarks.cost.stacks import STACKS
 from benchmarks.cost.worker import run_worker
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 
-TARGETS = {"send": 1.2, "ordered": 1.5}
+TARGETS = {"send": 1.2, "ordered": 1.5, "saga": 1.3}
 RUNS_PER_ROUND = 20
 
 
@@ -60,7 +60,7 @@ def main() -> None:
     parser.add_argument("--stacks", nargs="+", choices=STACKS, default=list(STACKS))
     parser.add_argument("--rounds", type=int, default=40)
     options = parser.parse_args()
-    print("| stack | by hand, ms | `ordered=False` | by default |\n|---|---|---|---|")
+    print("| stack | by hand, ms | `ordered=False` | by default | saga |\n|---|---|---|---|---|")
     missed = []
     with EmbeddedServer({"autovacuum": "off"}) as server:
         for stack in options.stacks:

@@ -1,9 +1,10 @@
-"""The application that stores a record in its own transaction, by hand or with `connection=`."""
+"""The application that stores a record or a job in its own transaction, by hand or in an outbox."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Callable, Sequence
+from itertools import count
 from typing import Any
 
 import django
@@ -23,16 +24,19 @@ from benchmarks.cost.stacks import (
     Work,
     describe_django_database,
 )
+from syncpoint import Coordinator, Sagas
 from syncpoint.kafka import Kafka
 from syncpoint.participants.kafka.outbox.table import CREATE, ORDERED_DEFINITION, TABLE
+from syncpoint.participants.postgres.sql import saga_outbox_table
 from syncpoint.postgres import PostgreSQL
 
 TABLES = {
     "hand": f"CREATE TABLE {TABLE} (id bigserial PRIMARY KEY, topic text, key bytea, value bytea)",
     "send": CREATE,
     "ordered": ORDERED_DEFINITION.create_sql,
+    "saga": saga_outbox_table.CREATE,
 }
-"""The outbox table of each mode."""
+"""The outbox table of each mode. The row of `hand` serves as a record and as a job."""
 _INSERT = f"INSERT INTO {TABLE} (topic, key, value) VALUES ('orders', %s, %s)"
 _INSERT_CLAUSE = text(_INSERT % (":key", ":value"))
 _KEY = b"1"
@@ -53,10 +57,29 @@ def build_sender(stack: str, urls: Sequence[str], mode: str) -> Application:
     return Application([], builders[stack](url, mode))
 
 
-def _create_events(mode: str, create_database: Callable[[], Any]) -> Any:
+def _create_store(
+    mode: str, create_database: Callable[[], Any], *, is_async: bool = False
+) -> Callable[[Any], Any] | None:
+    """Return the function that stores a row on a connection, or None in mode `hand`."""
     if mode == "hand":
         return None
-    return Kafka("events", "unused.invalid:9092", outbox=create_database(), ordered=mode != "send")
+    database = create_database()
+    if mode == "saga":
+        return _create_enqueuer(database)
+    kafka = Kafka("events", "unused.invalid:9092", outbox=database, ordered=mode != "send")
+    events = kafka if is_async else kafka.blocking
+    return lambda connection: events.send("orders", key=_KEY, json=_ORDER, connection=connection)
+
+
+def _create_enqueuer(database: PostgreSQL) -> Callable[[Any], Any]:
+    sagas = Sagas(Coordinator("memory:", cluster="shop", participants=[database]), service="shop")
+    numbers = count()
+
+    @sagas.saga
+    def pay(item: str) -> None:
+        """Never run, since no worker moves the rows."""
+
+    return lambda connection: pay.with_id(f"pay-{next(numbers)}").using(connection).enqueue("chair")
 
 
 def _encode() -> bytes:
@@ -64,7 +87,7 @@ def _encode() -> bytes:
 
 
 def _build_async(url: str, mode: str) -> _Function:
-    events = _create_events(mode, lambda: PostgreSQL("shop", url))
+    store = _create_store(mode, lambda: PostgreSQL("shop", url), is_async=True)
     connection = None
 
     async def run(work: Work) -> None:
@@ -72,8 +95,8 @@ def _build_async(url: str, mode: str) -> _Function:
         connection = connection or await psycopg.AsyncConnection.connect(url)
         for sql in work[0]:
             await connection.execute(sql, VALUES)
-        if events:
-            await events.send("orders", key=_KEY, json=_ORDER, connection=connection)
+        if store:
+            await store(connection)
         else:
             await connection.execute(_INSERT, (_KEY, _encode()))
         await connection.commit()
@@ -82,14 +105,14 @@ def _build_async(url: str, mode: str) -> _Function:
 
 
 def _build_sync(url: str, mode: str) -> _Function:
-    events = _create_events(mode, lambda: PostgreSQL("shop", url))
+    store = _create_store(mode, lambda: PostgreSQL("shop", url))
     connection = psycopg.connect(url)
 
     def run(work: Work) -> None:
         for sql in work[0]:
             connection.execute(sql, VALUES)
-        if events:
-            events.blocking.send("orders", key=_KEY, json=_ORDER, connection=connection)
+        if store:
+            store(connection)
         else:
             connection.execute(_INSERT, (_KEY, _encode()))
         connection.commit()
@@ -99,14 +122,16 @@ def _build_sync(url: str, mode: str) -> _Function:
 
 def _build_async_session(url: str, mode: str) -> _Function:
     engine = create_async_engine(url)
-    events = _create_events(mode, lambda: PostgreSQL("shop", engine, auto_enlist="strict"))
+    store = _create_store(
+        mode, lambda: PostgreSQL("shop", engine, auto_enlist="strict"), is_async=True
+    )
 
     async def run(work: Work) -> None:
         async with AsyncSession(engine) as session:
             for sql in work[0]:
                 await session.execute(CLAUSES[sql], NAMED_VALUES)
-            if events:
-                await events.send("orders", key=_KEY, json=_ORDER, connection=session)
+            if store:
+                await store(session)
             else:
                 await session.execute(_INSERT_CLAUSE, {"key": _KEY, "value": _encode()})
             await session.commit()
@@ -116,14 +141,14 @@ def _build_async_session(url: str, mode: str) -> _Function:
 
 def _build_session(url: str, mode: str) -> _Function:
     engine = create_engine(url)
-    events = _create_events(mode, lambda: PostgreSQL("shop", engine, auto_enlist="strict"))
+    store = _create_store(mode, lambda: PostgreSQL("shop", engine, auto_enlist="strict"))
 
     def run(work: Work) -> None:
         with Session(engine) as session:
             for sql in work[0]:
                 session.execute(CLAUSES[sql], NAMED_VALUES)
-            if events:
-                events.blocking.send("orders", key=_KEY, json=_ORDER, connection=session)
+            if store:
+                store(session)
             else:
                 session.execute(_INSERT_CLAUSE, {"key": _KEY, "value": _encode()})
             session.commit()
@@ -136,7 +161,7 @@ def _build_django(url: str, mode: str) -> _Function:
     django.setup()
     from syncpoint.django import participant
 
-    events = _create_events(mode, participant)
+    store = _create_store(mode, participant)
 
     def execute(sql: str, values: Sequence[object]) -> None:
         with django_connection.cursor() as cursor:  # one for each statement, as in the ORM
@@ -146,8 +171,8 @@ def _build_django(url: str, mode: str) -> _Function:
         with transaction.atomic():
             for sql in work[0]:
                 execute(sql, VALUES)
-            if events:
-                events.blocking.send("orders", key=_KEY, json=_ORDER, connection=django_connection)
+            if store:
+                store(django_connection)
             else:
                 execute(_INSERT, (_KEY, _encode()))
 

@@ -104,7 +104,8 @@ def run_worker(
             raise AssertionError(f"{stack} {mode} committed {balance} of {writes} writes")
     if mode in TABLES:
         with psycopg.connect(servers[0].url(database)) as connection:
-            [(records,)] = connection.execute("SELECT count(*) FROM syncpoint_outbox")
+            table = "syncpoint_saga_outbox" if mode == "saga" else "syncpoint_outbox"
+            [(records,)] = connection.execute(f"SELECT count(*) FROM {table}")
         if records != worker.runs:
             raise AssertionError(f"{stack} {mode} committed {records} of {worker.runs} records")
 
