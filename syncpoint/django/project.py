@@ -151,11 +151,12 @@ def _build_project(given: dict[str, Any]) -> Project:
     with _reported_at("payload_codec"):
         codec = given.get("payload_codec")
         codec = import_string(codec) if isinstance(codec, str) else codec
+    optional = [each for each in (kafka, services) if each is not None]
     with _reported_at():
         coordinator = Coordinator(
             log_url,
             cluster=given.get("cluster", service),
-            participants=[*databases.values(), *filter(None, (kafka, services))],
+            participants=[*databases.values(), *optional],
             settings=limits,
             payload_codec=codec,
             service=service,

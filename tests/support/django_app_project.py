@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from textwrap import dedent
@@ -76,9 +76,13 @@ class AppProject:
         return self.run(sys.executable, "-c", start + dedent(program), code=code)
 
     @contextmanager
-    def running(self, *command: str) -> Iterator[subprocess.Popen[bytes]]:
+    def running(
+        self, *command: str, pass_fds: Sequence[int] = ()
+    ) -> Iterator[subprocess.Popen[bytes]]:
         """Run a command during the block. It must exit with 0 on SIGTERM."""
-        with subprocess.Popen(command, cwd=self.directory, env=self.environment) as process:
+        with subprocess.Popen(
+            command, cwd=self.directory, env=self.environment, pass_fds=pass_fds
+        ) as process:
             try:
                 yield process
             finally:

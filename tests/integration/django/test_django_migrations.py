@@ -102,3 +102,20 @@ def test_migrate_follows_aliases_routers_and_later_keys(stock_server, tmp_path):
     )
     project.execute(migrate_all)
     assert list_own_tables() == expected | {"default": {LOG, BARRIER, OUTBOX}, "other": {BARRIER}}
+
+
+def test_migrate_creates_tables_on_mysql_which_needs_another_log(mysql_database, tmp_path):
+    arguments = mysql_database.connect_args | {"user": "root"}
+    entry = {"ENGINE": "django.db.backends.mysql", "NAME": arguments.pop("database")}
+    entry |= {key.upper(): value for key, value in arguments.items()}
+    for (table,) in mysql_database.query("SHOW TABLES LIKE 'syncpoint%'"):
+        mysql_database.query(f"DROP TABLE {table}")
+    project = AppProject(tmp_path)
+    project.install()
+    project.configure(
+        f"import pymysql; pymysql.install_as_MySQLdb(); DATABASES['default'] = {entry}"
+    )
+    assert "give the URL of another log" in project.manage("check", code=1)
+    project.configure("SYNCPOINT['log'] = 'sqlite:///log.db'")
+    project.manage("migrate", "syncpoint")
+    assert ("syncpoint_marker",) in mysql_database.query("SHOW TABLES")

@@ -34,7 +34,8 @@ def reference(name: str) -> str:
 
 def split_guide(name: str) -> tuple[str, str]:
     """Return a framework guide's parts about publishing and about global transactions."""
-    publishing, _, rest = guide(name).rpartition("\n## Global transactions\n")
+    text = reference("django-without-app") if name == "django" else guide(name)
+    publishing, _, rest = text.rpartition("\n## Global transactions\n")
     return publishing, rest
 
 

@@ -1,4 +1,4 @@
-"""The Django guide's files and commands, added to a project from `startproject`."""
+"""The files and commands of the page "Django without the app", added to a new project."""
 
 from __future__ import annotations
 
@@ -71,6 +71,8 @@ multiprocessing.set_start_method("spawn", force=True)
 
 # Django starts at most one worker per test class.
 SECOND_TEST_CLASS = """
+from syncpoint.testing import clean_log
+
 class LogTests(TransactionTestCase):
     def test_log_is_in_test_database(self):
         with clean_log(coordinator):

@@ -8,6 +8,7 @@ from tests.integration.howto import page
 from tests.integration.howto.serving import ACCOUNTS, COMMANDS, EXAMPLES, LEDGER, ROOT
 
 FRAMEWORKS = ("fastapi", "django", "flask", "celery")
+REFERENCES = ("frameworks", "django-without-app")
 CONFIGURATION = "gunicorn.conf.py"  # run by test_flask
 # Run by test_django_page, test_publishing_pages and test_migrations_page.
 PROJECTS = ("shop/", "orders/", "books/", "migrations/")
@@ -20,13 +21,14 @@ def test_framework_snippets_match_examples(name: str) -> None:
     page.assert_excerpts(page.guide(name), EXAMPLES, ignore=PROJECTS)
 
 
-def test_reference_snippets_match_examples() -> None:
+@pytest.mark.parametrize("name", REFERENCES)
+def test_reference_snippets_match_examples(name: str) -> None:
     ignored = (*PROJECTS, CONFIGURATION, CONTAINERS)
-    page.assert_excerpts(page.reference("frameworks"), EXAMPLES, ignore=ignored)
+    page.assert_excerpts(page.reference(name), EXAMPLES, ignore=ignored)
 
 
 def test_framework_commands_and_tables_match_tests() -> None:
-    text = "".join(map(page.guide, FRAMEWORKS)) + page.reference("frameworks")
+    text = "".join([*map(page.guide, FRAMEWORKS), *map(page.reference, REFERENCES)])
     assert sorted("".join(page.blocks(text, "")).splitlines()) == sorted(COMMANDS.values())
     [tables] = page.blocks(text, "sql")
     for line in tables.splitlines():

@@ -15,6 +15,7 @@ from syncpoint import (
     Coordinator,
     GlobalTransaction,
     Outcome,
+    Sagas,
     Settings,
     Status,
     TransactionId,
@@ -295,6 +296,13 @@ async def django_participants() -> None:
     postgresql: PostgreSQL = django.participant()
     mysql: MySQL = django.participant("stock")
     Coordinator("memory:", cluster="a", participants=[postgresql, mysql, django.participant()])
+
+
+def django_app_objects() -> None:
+    assert_type(django.coordinator, Coordinator)
+    assert_type(django.sagas, Sagas)
+    assert_type(django.kafka, Kafka)
+    assert_type(django.databases["default"], PostgreSQL | MySQL)
 
 
 def options_from_variables(shop: Coordinator, option: str) -> None:

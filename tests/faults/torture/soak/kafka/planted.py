@@ -31,9 +31,7 @@ def number_plain_rows_at_insert() -> None:
     def build_unordered(participant, topic, partition, records, _ordered):
         return outbox.build_insert(participant, topic, partition, records)
 
-    patch(
-        "syncpoint.participants.kafka.outbox.sender.build_insert", build_unordered
-    ).start()
+    patch("syncpoint.participants.kafka.outbox.sender.build_insert", build_unordered).start()
 
 
 def delay_savepoints() -> None:
