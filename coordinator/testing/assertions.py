@@ -6,13 +6,15 @@ import asyncio
 from collections.abc import Iterable
 
 from ..coordinator import Coordinator
+from ..engine.engine import TransactionEngine
 from ..engine.recovery import SweepResult
 from ..errors import ConfigurationError, LogUnavailable, TransactionError
-from ..log.base import DecisionRecord, UndecodableRecord, scan_all_records
+from ..log.base import CompletionRecord, DecisionRecord, Log, UndecodableRecord, scan_all_records
 from ..model import BranchOutcomeKind, TransactionId, Verdict
 from ..participant import LastResource, OptionalLastResource, ask_last_resource
 from ..sanitize import escape_text
 from ..transaction.context import active_transaction
+from .services import STAND_IN_PARTICIPANT
 
 POLL_SECONDS = 0.02
 
@@ -86,7 +88,10 @@ async def settle(coordinator: Coordinator, within: float) -> list[str]:
     deadline = loop.time() + within
     while True:
         try:
-            problems = await _describe_unfinished(coordinator, await coordinator.recover())
+            sweep = await coordinator.recover()
+            engine = coordinator._require_engine()
+            await _complete_stand_in_branches(engine.log, sweep.in_doubt)
+            problems = await _describe_unfinished(engine, sweep)
         except LogUnavailable as error:
             problems = [f"the log does not answer: {error}"]
         if not problems or loop.time() >= deadline:
@@ -94,8 +99,17 @@ async def settle(coordinator: Coordinator, within: float) -> list[str]:
         await asyncio.sleep(POLL_SECONDS)
 
 
-async def _describe_unfinished(coordinator: Coordinator, sweep: SweepResult) -> list[str]:
-    engine = coordinator._require_engine()
+async def _complete_stand_in_branches(log: Log, transactions: Iterable[TransactionId]) -> None:
+    """Record the completions that a real service's recovery would, after its caller's crash."""
+    for transaction in transactions:
+        record = (await log.read(transaction)).record
+        if record is not None and _is_commit(record):
+            for branch in record.decision.named:
+                if branch.participant == STAND_IN_PARTICIPANT:
+                    await log.finish([CompletionRecord(transaction, branch.id)])
+
+
+async def _describe_unfinished(engine: TransactionEngine, sweep: SweepResult) -> list[str]:
     prepared: dict[TransactionId, list[str]] = {}
     if sweep.in_doubt:
         for name, participant in engine.participants.items():
@@ -142,6 +156,8 @@ async def _verify_commit(coordinator: Coordinator, record: DecisionRecord) -> li
     engine = coordinator._require_engine()
     problems: list[str] = []
     for branch in await engine.locator.drop_foreign(record.decision.named):
+        if branch.participant == STAND_IN_PARTICIPANT:
+            continue  # it has no data
         problem = ""
         participant = engine.participants.get(branch.participant)
         if participant is None:

@@ -24,7 +24,7 @@ import uvicorn
 
 from syncpoint import Coordinator
 from syncpoint.postgres import PostgreSQL
-from syncpoint.testing import assert_atomic, crash_at, rolled_back
+from syncpoint.testing import assert_atomic, crash_at, rolled_back, stand_in
 
 databases = [
     PostgreSQL("orders", os.environ["ACCOUNTS_URL"]),
@@ -73,3 +73,12 @@ async def test_crash_of_the_caller(services):
 async def test_called_function_alone(services):
     async with rolled_back(payments.coordinator):
         await payments.book("alice", 30)  # it joins, as it joins a caller's transaction
+
+
+async def test_order_pays_at_commit(committed):
+    async with orders.coordinator:
+        with stand_in(orders.coordinator) as service:
+            service.respond("POST", "/payments", 201, json={"id": 7})
+            await orders.place("alice", 30)
+    [call] = service.calls
+    assert (call.path, call.outcome) == ("/payments", "committed")

@@ -74,6 +74,7 @@ _DEFAULT_PORTS = {"http": 80, "https": 443}
 _TIMEOUTS = dict.fromkeys(("connect", "read", "write"), SECOND_PHASE_TIMEOUT)
 _NO_RESPONSE = (httpcore.NetworkError, httpcore.ProtocolError, httpcore.TimeoutException, OSError)
 _UNAVAILABLE_STATUSES = (502, 503, 504)
+STAND_IN_HINT = "In a test, replace the service with syncpoint.testing.stand_in(), not with a mock"
 
 
 class RemoteService:
@@ -321,7 +322,7 @@ class RemoteService:
             f"{self.name} {problem}. If it has no TransactionMiddleware, or a proxy on the "
             "way drops "
             f"the header {CALL_HEADER}, it has committed its work outside the transaction; "
-            "everything else is rolled back (`syncpoint check` detects this)"
+            "everything else is rolled back (`syncpoint check` detects this). " + STAND_IN_HINT
         )
         transaction.calls.unknown_outcomes[call.call] = unknown
         return unknown
@@ -366,7 +367,7 @@ class RemoteService:
                 if rejection
                 else f"without its votes (the header {VOTES_HEADER}), so it is not known whether "
                 "it has worked: either it has no TransactionMiddleware, or a proxy on the "
-                "way drops the header"
+                f"way drops the header. {STAND_IN_HINT}"
             )
         votes = self._signer.verify(text, VotesMessage)
         if votes.call != call.call:

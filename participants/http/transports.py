@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import aclosing, closing
 from functools import partial
 from operator import attrgetter
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import httpx
 
@@ -25,9 +26,7 @@ class ServiceTransport(httpx.AsyncBaseTransport):
     """Transport for `httpx.AsyncClient`, created by `Services.transport`."""
 
     def __init__(self, services: Services, inner: httpx.AsyncBaseTransport) -> None:
-        self._caller = Caller(
-            services, _STATUS, httpx.Response.aclose, _was_sent, partial(_find_pool, inner)
-        )
+        self._caller = _create_caller(services, inner, httpx.Response.aclose)
         self._inner = inner
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
@@ -49,9 +48,7 @@ class BlockingServiceTransport(httpx.BaseTransport):
     """Transport for `httpx.Client`, created by `Services.blocking.transport`."""
 
     def __init__(self, services: Services, inner: httpx.BaseTransport) -> None:
-        self._caller = Caller(
-            services, _STATUS, httpx.Response.close, _was_sent, partial(_find_pool, inner)
-        )
+        self._caller = _create_caller(services, inner, httpx.Response.close)
         self._inner = inner
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
@@ -67,6 +64,11 @@ class BlockingServiceTransport(httpx.BaseTransport):
 
     def close(self) -> None:
         self._inner.close()
+
+
+def _create_caller(services: Services, inner: object, close: Callable[[Any], Any]) -> Caller:
+    is_mock = isinstance(inner, httpx.MockTransport)
+    return Caller(services, _STATUS, close, _was_sent, partial(_find_pool, inner), is_mock=is_mock)
 
 
 def _awaits_body(response: httpx.Response) -> bool:
