@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import asynccontextmanager
+from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 
 import psycopg
@@ -35,6 +36,7 @@ from tests.support.servers.postgres import query
 from tests.support.waiting import PATIENCE, until
 
 PLAIN = Payloads()
+tenant: ContextVar[str] = ContextVar("mover_tenant", default="")
 
 
 class Reversing:
@@ -79,6 +81,9 @@ class Service:
         @sagas.saga
         async def collect(number: int) -> list[int]:
             return [await sagas.event("item", int) for _ in range(number)]
+
+        self.job = job
+        sagas.context_variable(tenant, str)
 
     async def __aenter__(self):
         await self.coordinator.__aenter__()
@@ -219,18 +224,23 @@ async def test_paused_worker_does_not_repeat_an_event(url, log, monkeypatch):
         assert await worker.result("list") == [1, 2, 3]
 
 
-async def test_crash_before_the_delete_is_a_repeat_even_after_the_purge(url, log, monkeypatch):
+@pytest.mark.parametrize("codec", [None, Reversing(b"key")], ids=["plain", "encoded"])
+async def test_crash_before_the_delete_is_a_repeat_even_after_the_purge(
+    url, log, codec, monkeypatch
+):
     def crash(point):
         if point == "saga-outbox.written":
             raise KeyError
 
-    commit(url, start(None, 5))
-    async with Service(log, url, run=False) as crashed:
+    async with Service(log, url, run=False, codec=codec) as crashed:
+        tenant.set("acme")
+        async with await psycopg.AsyncConnection.connect(url) as connection:
+            await crashed.job.ahead(timedelta(hours=1)).using(connection).enqueue(5)
         with monkeypatch.context() as patch, pytest.raises(KeyError):
             patch.setattr(failpoint, "handler", crash)
             await crashed.engine.mover.move_all()
         ((saga_id, _),) = read_rows(url)
-        async with Service(log) as worker:
+        async with Service(log, codec=codec) as worker:
             assert await worker.result(saga_id) == 5
             await purge(worker)
         await crashed.engine.mover.move_all()

@@ -21,7 +21,9 @@ from tests.support.marks import long
 from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import query
 
-PARTICIPANT_TABLES = {f"public.syncpoint_{name}" for name in ("fence", "barrier", "lra")}
+PARTICIPANT_TABLES = {
+    f"public.syncpoint_{name}" for name in ("fence", "barrier", "lra", "saga_outbox")
+}
 OUTBOX_TABLES = tuple(
     f"syncpoint_{name}" for name in ("outbox", "position", "dead_letter", "retry_request")
 )
