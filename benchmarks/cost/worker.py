@@ -116,7 +116,7 @@ def _reset_database(server: EmbeddedServer, database: str) -> str:
         server.create_database(database)
     with psycopg.connect(server.url(database), autocommit=True) as connection:
         connection.execute("DROP SCHEMA IF EXISTS syncpoint CASCADE")
-        connection.execute("DROP TABLE IF EXISTS account, syncpoint_outbox")
+        connection.execute("DROP TABLE IF EXISTS account, syncpoint_outbox, syncpoint_saga_outbox")
         connection.execute(CREATE_ACCOUNTS)
         connection.execute("INSERT INTO account VALUES (1, 0)")
     return server.url(database)

@@ -15,6 +15,7 @@ import logging
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
+from operator import attrgetter
 from typing import Any
 
 import msgspec
@@ -180,9 +181,9 @@ class ContextVariables:
             else:
                 fingerprint = digest(declaration.codec.decode(data))
             recorded[name] = ContextValue(data, fingerprint)
-        settings = _encode_decimal(context.run(decimal.getcontext))
-        if settings != _encode_decimal(decimal.DefaultContext):
-            recorded[DECIMAL_CONTEXT] = ContextValue(settings, None)
+        settings = context.run(decimal.getcontext)
+        if _get_decimal_settings(settings) != _get_decimal_settings(decimal.DefaultContext):
+            recorded[DECIMAL_CONTEXT] = ContextValue(_encode_decimal(settings), None)
         size = sum(len(entry.value or b"") for entry in recorded.values())
         _check_size(size, f"the context variables of saga {saga}")
         return recorded
@@ -358,6 +359,9 @@ def as_optional(recorded: RecordedContext) -> dict[str, ContextValue]:
 def without_values(recorded: RecordedContext) -> dict[str, ContextValue]:
     """Return only the digests, which are retained with the id of a purged saga."""
     return {name: ContextValue(None, entry.digest) for name, entry in recorded.items()}
+
+
+_get_decimal_settings = attrgetter(*_DECIMAL_OPTIONS, "traps")
 
 
 def _encode_decimal(context: decimal.Context) -> bytes:

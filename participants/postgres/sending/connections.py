@@ -83,7 +83,7 @@ class CallerConnection(ABC):
         """Send the signal after the commit, or now if the object has no hook for that."""
         signal.wake_before_commit()
 
-    def has_address(self, database: object, address: SchemaTarget) -> bool:
+    def has_address(self, database: Any, address: SchemaTarget) -> bool:
         """Return True if the object is known to have connected to this participant's address."""
         return is_connected_to(self._given, address)
 
@@ -177,7 +177,7 @@ class DjangoCaller(CallerConnection):
         elif not is_in_test_case(connection):  # it never commits, and may count its callbacks
             connection.on_commit(signal.wake)
 
-    def has_address(self, database: object, address: SchemaTarget) -> bool:
+    def has_address(self, database: Any, address: SchemaTarget) -> bool:
         from ...orm.django.testing import has_test_database
 
         connection = self._given

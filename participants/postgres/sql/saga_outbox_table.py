@@ -59,10 +59,9 @@ _AGE = "(extract(epoch FROM now()) - extract(epoch FROM created_at))"
 _NEXT_RETRY = f"now() + make_interval(secs => least(greatest({_AGE} / 4, 1), 60))"
 
 _INSERT = (
-    f"INSERT INTO {TABLE} (cluster, service, target_service, saga, kind, name, payload, start_ms) "
-    "SELECT %s, %s, %s, %s, %s, %s, %s, %s"
+    f"INSERT INTO {TABLE} (cluster, service, kind, target_service, name, saga, payload, start_ms)"
 )
-_NOTIFYING_INSERT = f"{_INSERT} FROM pg_notify('{CHANNEL}', '')"
+_NOTIFY = f" FROM pg_notify('{CHANNEL}', '')"
 
 
 def build_insert(row: SagaOutboxRow, *, notifies: bool) -> tuple[str, list[Any]]:
@@ -71,16 +70,19 @@ def build_insert(row: SagaOutboxRow, *, notifies: bool) -> tuple[str, list[Any]]
     With `notifies`, the commit wakes an idle worker. PostgreSQL cannot prepare such a transaction,
     and commits them one at a time, so only the first row after a quiet time should notify.
     """
-    return _NOTIFYING_INSERT if notifies else _INSERT, [
-        row.cluster,
-        row.service,
-        row.target_service,
-        row.saga,
-        str(row.kind),
-        row.name,
-        row.payload,
-        row.start_ms,
-    ]
+    # Constants are cheaper, but each set of them needs its own prepared statement.
+    constants = [row.cluster, row.service, str(row.kind)]
+    parameters: list[Any] = [row.saga, row.payload]
+    if row.kind == RowKind.START:  # the program's definitions limit these names
+        constants += (row.target_service, row.name)
+    else:
+        parameters = [row.target_service, row.name, *parameters]
+    if row.start_ms:
+        parameters.append(row.start_ms)
+    selected = [*map(ascii_text, constants), *["%s"] * len(parameters)]
+    if not row.start_ms:
+        selected.append("0")
+    return f"{_INSERT} SELECT {', '.join(selected)}{_NOTIFY if notifies else ''}", parameters
 
 
 def read_due_sql(rows: RowFilter, limit: int, retries: int) -> str:
