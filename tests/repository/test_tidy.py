@@ -257,11 +257,16 @@ def _entry_points() -> set[str]:
     return {target.partition(":")[0] for target in targets}
 
 
+def _is_loaded_by_django(module: str) -> bool:
+    return re.match(r"syncpoint\.django\.(apps|models|migrations|management)\b", module) is not None
+
+
 def test_no_module_is_an_orphan() -> None:
     orphans = {
         module_name(path)
         for path in python_files(*PACKAGES)
         if path.name not in ("__init__.py", "__main__.py")
+        and not _is_loaded_by_django(module_name(path))
     } - _entry_points()
     for path in python_files(*SOURCE_DIRECTORIES):
         if any(name.rpartition(".")[2] in read_text(path) for name in orphans):

@@ -63,6 +63,7 @@ MAIN = (
     "integration/backup/test_restore.py",
     "integration/cancellation/",
     "integration/differential/",
+    "integration/django/test_django_migrations.py::test_changed_table_definition*",
     "integration/orm/test_auto_enlist.py",
     "integration/orm/test_auto_rollback.py",
     "integration/orm/test_auto_sessions.py",

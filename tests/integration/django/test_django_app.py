@@ -245,3 +245,18 @@ def test_call_command_returns_output_and_leaves_process_unchanged(tmp_path):
     """)
     assert output.startswith("2 ")
     assert "unexpected extra argument" in output
+
+
+def test_worker_omits_relay_on_request(tmp_path):
+    project = AppProject(tmp_path)
+    project.install(kafka=CLOSED_ADDRESS)
+    assert "no saga is defined" in project.manage("syncpoint", "worker", "--no-relay", code=2)
+    assert "contradict" in project.manage("syncpoint", "worker", "--no-relay", "--relay", code=2)
+
+
+def test_plain_command_sets_up_django_for_the_app(tmp_path):
+    project = AppProject(tmp_path)
+    project.install()
+    project.environment["DJANGO_SETTINGS_MODULE"] = "shop.settings"
+    output = project.run("syncpoint", "schema", "--app", "syncpoint.django:coordinator")
+    assert "syncpoint_saga_outbox" in output

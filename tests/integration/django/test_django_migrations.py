@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from pathlib import Path
 
-from syncpoint import Coordinator, Sagas
+from syncpoint import Coordinator
 from syncpoint.django import migrations
 from syncpoint.kafka import Kafka
 from syncpoint.mysql import MySQL
@@ -16,9 +16,10 @@ from tests.support.coordinator.restricted_role import list_tables
 from tests.support.django_app_project import CLOSED_DATABASE, AppProject, describe_database
 from tests.support.servers.postgres import new_database, query
 
-DEFINITIONS = {"0001_initial": "14df9c6b85b2126c"}
+DEFINITIONS = {"0001_initial": "36a5e9e1e873ccf3"}
 """Each migration, with the digest of the tables' definitions at its release."""
 
+SAGA_OUTBOX = "public.syncpoint_saga_outbox"
 OUTBOX = "public.syncpoint_outbox"
 BARRIER = "public.syncpoint_barrier"
 LOG = "syncpoint.log"
@@ -28,7 +29,6 @@ def list_statements(url: str) -> list[str]:
     database = PostgreSQL("shop", url)
     kafka = Kafka("kafka", CLOSED_ADDRESS, outbox=database)
     coordinator = Coordinator(url, cluster="shop", participants=[database, kafka])
-    Sagas(coordinator, service="shop")
     return schema_statements(coordinator)
 
 
@@ -68,7 +68,7 @@ def test_sqlmigrate_prints_working_script_and_creates_nothing(stock_server, tmp_
     script = project.manage("sqlmigrate", "syncpoint", "0001")
     assert LOG not in list_tables(url)
     query(url, script)
-    assert {LOG, BARRIER, OUTBOX} <= list_tables(url)
+    assert {LOG, BARRIER, OUTBOX, SAGA_OUTBOX} <= list_tables(url)
 
 
 def test_migrate_follows_aliases_routers_and_later_keys(stock_server, tmp_path):
