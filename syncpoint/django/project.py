@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
@@ -68,7 +68,7 @@ class Project:
     kafka: Kafka | None
     services: Services | None
     log_alias: str | None
-    log_url: str
+    log_url: str = field(repr=False)  # it may have a password
 
 
 class _SettingError(Exception):

@@ -98,6 +98,12 @@ def test_wheel_has_all_of_operations(present):
     assert expected <= list_files(present / "syncpoint/_operations")
 
 
+def test_wheel_has_the_django_app_with_its_migrations(present):
+    expected = list_files(ROOT / "syncpoint/django")
+    assert Path("migrations/0001_initial.py") in expected
+    assert expected <= list_files(present / "syncpoint/django")
+
+
 @pytest.mark.long
 def test_sdist_builds_the_same_wheel(present, tmp_path):
     build = [sys.executable, "-m", "hatchling", "build", "--target", "sdist", "--directory"]

@@ -14,6 +14,7 @@ import pytest
 from tests.integration.howto.page import blocks, guide, snippets
 from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.django_app_project import AppProject
+from tests.support.marks import long
 from tests.support.servers.kafka import read_committed
 from tests.support.servers.postgres import new_database, query
 from tests.support.waiting import PATIENCE, until_blocking
@@ -135,10 +136,15 @@ def test_guide_has_five_lines_of_setup_and_defines_each_file_once():
     assert len(setup) <= MAX_SETUP_LINES
 
 
-def test_guide_tests_pass_and_leave_real_database_unchanged(stock_server, tmp_path):
+@pytest.mark.parametrize("runner", ["django", long("pytest")])
+def test_guide_tests_pass_and_leave_real_database_unchanged(runner, stock_server, tmp_path):
     url = new_database(stock_server)
     project = create_project(tmp_path, url)
-    assert "Ran 4 tests" in project.manage("test", "--no-input")
+    if runner == "django":
+        assert "Ran 4 tests" in project.manage("test", "--no-input")
+    else:
+        files = ["orders/tests.py", "orders/test_orders.py"]
+        assert "4 passed" in project.run("pytest", "--ds=shop.settings", "--no-migrations", *files)
     for table in ("syncpoint.log", "syncpoint_outbox", "syncpoint_saga_outbox"):
         assert query(url, f"TABLE {table}") == []
     assert not (tmp_path / "charges").exists()
