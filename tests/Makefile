@@ -2,7 +2,7 @@
 
 .PHONY: help-all servers chromium constraints test-latest test-oldest stalls pythons demo-cluster \
 	demo-services log-speed log-scale cluster-scale exhaustive simulate ballots crash torture partitions \
-	sleeping-sagas waiting-orders order-latency consumer-rate consumer-lag queue-speed torture-sagas torture-workers \
+	sleeping-sagas waiting-orders order-latency enqueue-latency consumer-rate consumer-lag queue-speed torture-sagas torture-workers \
 	relay-cost torture-schedules torture-consumers torture-lras soak tck powercuts leaks docs-serve job-cost send-cost whole-path programs \
 	overload
 
@@ -104,6 +104,9 @@ waiting-orders: setup  ## ORDERS=10000 LOG=etcd ARRIVALS=2: compare the log's lo
 
 order-latency: setup  ## RELEASE=0.9.0: compare the time of an order that calls two services with that release's; BY_HAND=1: with plain HTTP calls
 	@$(BIN)/python -m benchmarks.order_latency $(if $(RELEASE),--release $(RELEASE)) $(if $(BY_HAND),--by-hand)
+
+enqueue-latency: setup  ## compare the time to a saga's first step through the saga outbox with that of a plain enqueue
+	@$(BIN)/python -m benchmarks.enqueue_latency
 
 consumer-lag: setup  ## RELEASE=0.9.0: compare the lag from a commit to its consumer's handler with that release's
 	@$(BIN)/python -m benchmarks.consumer_lag $(if $(RELEASE),--release $(RELEASE))

@@ -12,6 +12,8 @@ other modules are inside it.
 1. **Enqueue.** `enqueue()` calls `starter`, which writes the saga's start record and a due time to
    the log. The index of due times is the queue; see `discovery.queue`. The saga has no owner yet.
    (`start()` skips the queue: the calling worker becomes the owner, and continues at 3.)
+   After `using(connection)`, the start is first a row in the application's database, which
+   `outbox_mover` writes to the log once it has committed.
 
 2. **Claim.** Workers poll the queue. In one that has room, `discovery.claims` removes the due time,
    which only one worker can do. `engine` gives the saga a `driver`, which records its process as

@@ -1,4 +1,4 @@
-"""Workers move the rows of the saga outbox once and in order, whatever fails."""
+"""I17: workers move the rows of the saga outbox once and in order, whatever fails."""
 
 from __future__ import annotations
 
@@ -168,6 +168,17 @@ async def paused_after_read(service, monkeypatch):
         await asyncio.wait_for(moving, PATIENCE)
 
 
+def lose_next_response(monkeypatch, journal, method):
+    write = getattr(journal, method)
+
+    async def write_and_fail(*arguments, **options):
+        monkeypatch.setattr(journal, method, write)
+        await write(*arguments, **options)
+        raise LogUnavailable("the response was lost")
+
+    monkeypatch.setattr(journal, method, write_and_fail)
+
+
 async def purge(service):
     journal = service.engine.journal
     assert await journal.forget_sagas(100, ended_before_ms=2**60, keep=build_tombstone)
@@ -215,10 +226,13 @@ async def test_paused_worker_does_not_restart_a_purged_saga(url, log, monkeypatc
 
 async def test_paused_worker_does_not_repeat_an_event(url, log, monkeypatch):
     commit(url, start("list", 3, "collect"), event("list", 1))
-    async with Service(log, url, run=False) as paused, Service(log, url, run=False) as other:
-        async with paused_after_read(paused, monkeypatch):
-            commit(url, event("list", 2))
-            await other.engine.mover.move_all()
+    async with (
+        Service(log, url, run=False) as paused,
+        Service(log, url, run=False) as other,
+        paused_after_read(paused, monkeypatch),
+    ):
+        commit(url, event("list", 2))
+        await other.engine.mover.move_all()
     commit(url, event("list", 3))
     async with Service(log, url) as worker:
         assert await worker.result("list") == [1, 2, 3]
@@ -250,15 +264,8 @@ async def test_crash_before_the_delete_is_a_repeat_even_after_the_purge(
 
 async def test_lost_responses_of_the_log_and_the_database(url, log, postgres_server, monkeypatch):
     async with Proxy(postgres_server.port) as proxy, Service(log, proxy.url(url)) as worker:
-        journal = worker.engine.journal
         for name in ("start_saga", "append"):
-
-            async def lose_response(*arguments, name=name, write=getattr(journal, name), **options):
-                await write(*arguments, **options)
-                monkeypatch.setattr(journal, name, write)
-                raise LogUnavailable("the response was lost")
-
-            monkeypatch.setattr(journal, name, lose_response)
+            lose_next_response(monkeypatch, worker.engine.journal, name)
         proxy.on(b"DELETE FROM " + TABLE.encode(), Fault.LOSE_REQUEST)
         commit(url, start("list", 2, "collect"), event("list", 1))
         await until(lambda: not read_rows(url))
@@ -406,16 +413,18 @@ async def test_database_that_hangs_delays_only_its_own_rows(
     url, second_database, log, postgres_server
 ):
     query(second_database, f"DROP TABLE IF EXISTS {TABLE}; {DEFINITION.create}")
-    async with Proxy(postgres_server.port) as proxy:
-        async with Service(log, proxy.url(url), second_database) as worker:
-            proxy.hold(b"FROM " + TABLE.encode())
-            await asyncio.wait_for(proxy.held.wait(), PATIENCE)
-            commit(url, start("behind", 1))
-            commit(second_database, start("free", 2))
-            assert await worker.result("free") == 2
-            assert worker.calls == [2]
-            proxy.deliver.set()
-            assert await worker.result("behind") == 1
+    async with (
+        Proxy(postgres_server.port) as proxy,
+        Service(log, proxy.url(url), second_database) as worker,
+    ):
+        proxy.hold(b"FROM " + TABLE.encode())
+        await asyncio.wait_for(proxy.held.wait(), PATIENCE)
+        commit(url, start("behind", 1))
+        commit(second_database, start("free", 2))
+        assert await worker.result("free") == 2
+        assert worker.calls == [2]
+        proxy.deliver.set()
+        assert await worker.result("behind") == 1
     query(second_database, f"DROP TABLE {TABLE}")
 
 
