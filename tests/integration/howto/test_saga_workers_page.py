@@ -12,8 +12,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from psycopg import AsyncConnection
+from psycopg.errors import UniqueViolation
 
-from syncpoint import Coordinator, Sagas, TransactionError
+from syncpoint import Coordinator, NoSuchSaga, Sagas
+from syncpoint.participants.postgres.sql import saga_outbox_table
 from syncpoint.postgres import PostgreSQL
 from syncpoint.saga.journal.schedules import Schedule
 from syncpoint.testing import saga_clock
@@ -122,12 +125,17 @@ async def test_transaction_example_starts_saga_only_with_its_row(database: str) 
     async def place_order(sku: str) -> str:
         return f"shipped {sku}"
 
-    names: dict[str, Any] = {"coordinator": coordinator, "shop": shop, "place_order": place_order}
+    names: dict[str, Any] = {"AsyncConnection": AsyncConnection, "place_order": place_order}
     run_example(PAGE, "def accept_order", names)
+    query(database, saga_outbox_table.CREATE)
+    async with await AsyncConnection.connect(database) as connection:
+        await names["accept_order"](connection, "order-1", "desk")
+        with pytest.raises(UniqueViolation):
+            await names["accept_order"](connection, "order-2", "desk")
     async with coordinator:
-        assert await names["accept_order"]("order-1", "desk") == "shipped desk"
-        with pytest.raises(TransactionError, match="duplicate key"):
-            await names["accept_order"]("order-2", "desk")
+        assert await sagas.handle("order-1").result() == "shipped desk"
+        with pytest.raises(NoSuchSaga):
+            await sagas.handle("order-2").status()
         assert [saga.id for saga in await sagas.list()] == ["order-1"]
     assert query(database, "SELECT id FROM orders") == [("order-1",)]
 
