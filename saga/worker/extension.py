@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from syncpoint.coordinator.coordinator import Coordinator, CoordinatorExtension
+from syncpoint.coordinator.saga_outbox import SagaOutboxProvider
 
 if TYPE_CHECKING:
     from .runtime import SagaRuntime
@@ -42,6 +43,13 @@ def list_sagas_to_run(coordinator: Coordinator) -> list[str]:
     """Return the names of the saga functions that a coordinator runs while it is open."""
     registries = [runtime.registry for runtime in list_runtimes(coordinator)]
     return [name for each in registries if each.runs_sagas for name in each.functions]
+
+
+def moves_remote_sagas(coordinator: Coordinator) -> bool:
+    """Return whether a coordinator may have to move other services' sagas from a saga outbox."""
+    registries = [runtime.registry for runtime in list_runtimes(coordinator)]
+    has_outbox = any(isinstance(each, SagaOutboxProvider) for each in coordinator.participants)
+    return has_outbox and any(each.runs_sagas and each.has_remote_sagas for each in registries)
 
 
 def enable_sagas(coordinator: Coordinator) -> None:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import asynccontextmanager
+import sys
+from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
+from textwrap import dedent
 
 import psycopg
 import pytest
@@ -83,7 +85,6 @@ class Service:
             return [await sagas.event("item", int) for _ in range(number)]
 
         self.job = job
-        sagas.context_variable(tenant, str)
 
     async def __aenter__(self):
         await self.coordinator.__aenter__()
@@ -246,7 +247,10 @@ async def test_crash_before_the_delete_is_a_repeat_even_after_the_purge(
         if point == "saga-outbox.written":
             raise KeyError
 
-    async with Service(log, url, run=False, codec=codec) as crashed:
+    crashed, worker = Service(log, url, run=False, codec=codec), Service(log, codec=codec)
+    for service in (crashed, worker):
+        service.sagas.context_variable(tenant, str)
+    async with crashed:
         tenant.set("acme")
         async with await psycopg.AsyncConnection.connect(url) as connection:
             await crashed.job.ahead(timedelta(hours=1)).using(connection).enqueue(5)
@@ -254,7 +258,7 @@ async def test_crash_before_the_delete_is_a_repeat_even_after_the_purge(
             patch.setattr(failpoint, "handler", crash)
             await crashed.engine.mover.move_all()
         ((saga_id, _),) = read_rows(url)
-        async with Service(log, codec=codec) as worker:
+        async with worker:
             assert await worker.result(saga_id) == 5
             await purge(worker)
         await crashed.engine.mover.move_all()
@@ -389,6 +393,29 @@ async def test_service_without_functions_moves_its_rows_for_another(url, log):
     commit(url, start("bill", 3, sender="web", to="billing"))
     async with coordinator, Service(log, name="billing") as billing:
         assert await billing.result("bill") == 3
+
+
+async def test_worker_command_moves_rows_for_remote_sagas(url, log, tmp_path):
+    program = f"""
+        from syncpoint import Coordinator, Sagas
+        from syncpoint.postgres import PostgreSQL
+
+        coordinator = Coordinator({log!r}, cluster="main", participants=[PostgreSQL("db", {url!r})])
+
+        @Sagas(coordinator, service="web").remote("billing")
+        async def job(number: int) -> int: ...
+    """
+    (tmp_path / "web.py").write_text(dedent(program))
+    commit(url, start("bill", 3, sender="web", to="billing"))
+    command = sys.executable, "-m", "syncpoint", "worker", "--app", "web:coordinator"
+    worker = await asyncio.create_subprocess_exec(*command, cwd=tmp_path)
+    try:
+        await until(lambda: worker.returncode is not None or not read_rows(url))
+    finally:
+        with suppress(ProcessLookupError):
+            worker.terminate()
+        await worker.wait()
+    assert (worker.returncode, read_rows(url)) == (0, [])
 
 
 async def test_services_and_clusters_share_a_table(url, log):
