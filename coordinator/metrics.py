@@ -510,7 +510,8 @@ FAMILIES = (
     ),
     _define_due_metric(
         "due_work_unknown",
-        "1 if the due work cannot be read, in which case its other gauges have no sample",
+        "1 if the due work cannot be read, in which case its other gauges have no sample, or with "
+        "kind saga_outbox lack that database's rows",
         lambda work: int(bool(work.problem)) if work.monitored else None,
     ),
     MetricDefinition(

@@ -51,6 +51,7 @@ from syncpoint.saga.journal.text_search import SearchCoverage
 from ..lra.journal import extract_lra_id
 from .locks import list_held_locks
 from .record_search import RecordMatch, find_records
+from .saga_outbox import describe_row, find_waiting
 from .sagas import (
     SagaReader,
     SagaSurvey,
@@ -149,6 +150,7 @@ def _strip(text: str, characters: str) -> str:
 SEARCHED = (
     "transactions by id, branch id, gid, idempotency key, trace id, label and function",
     "sagas by id, the beginning of the id and run id",
+    "sagas that wait in a saga outbox by their whole id",
     "sagas by function and, if unfinished, by current step and error class",
     "transactions and saga runs by the first eight or more digits of their id",
     "long running actions by id and URL",
@@ -293,6 +295,8 @@ class _Search:
 
     async def find_sagas(self) -> None:
         log = self._engine.log
+        waiting = await find_waiting(self._coordinator, self._terms.spellings)
+        self.gaps += waiting.describe_gaps()
         for text in self._terms.spellings:
             if run := await log.find_saga(text):
                 await self._add_saga(log, run, "id")
@@ -301,6 +305,12 @@ class _Search:
                 self._add(SearchMatch("saga", text, "id", summary, "", _began_ms(run)))
         if self._terms.uuid and (run := await get_run(log, RunId(self._terms.uuid))):
             await self._add_saga(log, run, "run id")
+        for row in waiting.rows:
+            page = get_saga_page(row.saga, "")
+            match = SearchMatch("saga", row.saga, "id", describe_row(row), page, row.created_ms)
+            known = self.matches.setdefault(("saga", row.saga), match)
+            if not known.page:  # its id belongs to a purged saga
+                self.matches["saga", row.saga] = match
         self._has_saga = bool(self.matches)
 
     async def find_saga_prefix(self) -> None:

@@ -19,6 +19,7 @@ from syncpoint.saga.journal.workers import WorkerDirectory
 
 from .collect import read_members
 from .due import read_schedules
+from .saga_outbox import read_waiting
 from .sagas import survey_sagas
 
 logger = logging.getLogger("syncpoint.sagas")
@@ -78,7 +79,9 @@ async def watch_workers(coordinator: Coordinator, functions: Collection[str]) ->
         members = await read_members(coordinator)
         monitor.workers.update(members, now_ms(), overdue_after)
         if not all(monitor.workers.has_worker("", function) for function in functions):
-            survey = await survey_sagas(coordinator, monitor, members)
+            survey = await survey_sagas(
+                coordinator, monitor, members, await read_waiting(coordinator)
+            )
             reporter.report(survey.stuck, await read_schedules(coordinator), now_ms())
 
     interval = max(MIN_WATCH_INTERVAL, min(overdue_after / 4, MAX_WATCH_INTERVAL))

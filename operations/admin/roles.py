@@ -51,6 +51,7 @@ SAGA_RULES = {
     "cancel": ActionRule("cancel-saga", Role.RESOLVER),
     "compensate": ActionRule("compensate-saga", Role.RESOLVER),
     "skip": ActionRule("skip-saga", Role.RESOLVER),
+    "discard": ActionRule("discard-saga-rows", Role.RESOLVER),
 }
 """The actions on one saga, by the verb of their command."""
 

@@ -90,6 +90,8 @@ from .saga_labels import (
     label_saga,
     label_steps,
 )
+from .saga_outbox import OutboxContents
+from .saga_outbox_survey import survey_rows
 from .saga_summary import (
     SagaExplainer,
     SagaSummary,
@@ -98,6 +100,8 @@ from .saga_summary import (
     list_held_events,
 )
 
+HELD_ROW = "held in saga outbox"
+WAITING_ROW = "in saga outbox"
 MAX_CHILDREN = 200
 """The details of a saga describe only its latest children, since each needs its journal read."""
 MAX_DESCENDANTS = 30
@@ -482,8 +486,9 @@ class SagaGroup(msgspec.Struct):
 
     @property
     def filter(self) -> dict[str, str]:
-        """The filter that selects these sagas; empty if they only lack a process."""
-        if self.sagas[0].is_unowned and not self.sagas[0].failing:
+        """The filter that selects these sagas; empty if they lack a process or a journal."""
+        first = self.sagas[0]
+        if first.status.outbox or (first.is_unowned and not first.failing):
             return {}
         state = PARKED if self.sagas[0].status.parked else FAILING
         fields = {"state": state, "function": self.function, **msgspec.structs.asdict(self.failure)}
@@ -491,12 +496,16 @@ class SagaGroup(msgspec.Struct):
 
 
 class SagaSurvey(msgspec.Struct, frozen=True, dict=True):
-    """The unfinished sagas and LRAs of a log, their counts, and the stuck ones, oldest first."""
+    """The unfinished sagas and LRAs of a log, their counts, and the stuck ones, oldest first.
+
+    They include the sagas that wait in `outbox`.
+    """
 
     census: SagaCensus = msgspec.field(default_factory=SagaCensus)
     stuck: Sequence[StuckSaga] = []
     statuses: Sequence[SagaStatus] = []
     due: Sequence[DueWork] = []
+    outbox: OutboxContents = OutboxContents()
 
     @cached_property
     def groups(self) -> list[SagaGroup]:
@@ -524,7 +533,10 @@ class SagaSurvey(msgspec.Struct, frozen=True, dict=True):
 
 
 async def survey_sagas(
-    coordinator: Coordinator, monitor: SagaMonitor, alive: Mapping[MemberId, Heartbeat]
+    coordinator: Coordinator,
+    monitor: SagaMonitor,
+    alive: Mapping[MemberId, Heartbeat],
+    outbox: OutboxContents | None = None,
 ) -> SagaSurvey:
     """Refresh `monitor` from the log of an open coordinator; raises `LogUnavailable`."""
     engine = coordinator._require_engine()
@@ -545,8 +557,15 @@ async def survey_sagas(
     monitor.note_ended_children(at_ms)
     statuses = monitor.statuses
     stuck = find_stuck(statuses, threshold, monitor.workers, at_ms)
-    due = measure_sagas(statuses, alive, at_ms, overdue_after)
-    return SagaSurvey(take_census(statuses, stuck, at_ms, alive=alive), stuck, statuses, due)
+    outbox = outbox or OutboxContents()
+    waiting, stuck_rows = survey_rows(outbox.rows, statuses, monitor.workers, at_ms)
+    if waiting:
+        statuses = sorted([*statuses, *waiting], key=lambda status: status.run)
+        stuck = sorted([*stuck, *stuck_rows], key=lambda saga: saga.status.run)
+    due = measure_sagas(statuses, alive, at_ms, overdue_after, is_outbox_capped=outbox.capped)
+    due += [DueWork("saga_outbox", name, problem=why) for name, why in outbox.problems.items()]
+    census = take_census(statuses, stuck, at_ms, alive=alive)
+    return SagaSurvey(census, stuck, statuses, due, outbox)
 
 
 async def list_locks_by_run(coordinator: Coordinator) -> dict[str, list[str]]:
@@ -561,6 +580,8 @@ async def list_locks_by_run(coordinator: Coordinator) -> dict[str, list[str]]:
 
 def classify_stuck(saga: StuckSaga) -> str:
     """Return the kind under which a stuck saga is listed."""
+    if saga.status.outbox:
+        return HELD_ROW if saga.status.parked else WAITING_ROW
     if saga.status.parked:
         return "failed compensation" if saga.status.is_compensating else "parked saga"
     if saga.is_unowned:
@@ -572,6 +593,9 @@ def explain_stuck(saga: StuckSaga) -> str:
     """Return why a saga is stuck. An exception's message follows the first colon, if any."""
     if saga.status.parked:
         return saga.status.parked
+    if saga.status.outbox:
+        what = "its start" if saga.status.is_queued else "an event"
+        return f"{what} waits in the saga outbox of {saga.status.outbox}, and it has no worker"
     if saga.is_unowned and saga.status.is_queued:
         service = f" of service {saga.status.service}" if saga.status.service else ""
         return f"it is enqueued, and no worker{service} takes function {saga.status.function}"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import aclosing
 from typing import Any
 
@@ -20,6 +20,7 @@ from syncpoint._console import (
     notify,
     print_json,
     print_json_list,
+    print_line,
     print_table,
     stdout_console,
 )
@@ -27,8 +28,10 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import one_line
 from syncpoint.coordinator.runtime.commands import format_command
 from syncpoint.coordinator.runtime.scheduling import now_ms
+from syncpoint.coordinator.saga_outbox_inspection import WaitingSagaRow
 from syncpoint.coordinator.time_format import format_age, format_clock
 from syncpoint.saga.core.deadline import DEADLINE
+from syncpoint.saga.core.marks import join_names
 from syncpoint.saga.core.model import CHILD_STEP_PREFIX
 from syncpoint.saga.core.status import QUEUED, SLEEPING
 from syncpoint.saga.core.timeline import DeliveryState, FailureGroup, StepLine, Work, WorkState
@@ -38,6 +41,7 @@ from syncpoint.saga.journal.text_search import SearchCoverage
 
 from ..admin.interventions import SagaChoice
 from ..admin.saga_labels import apply_labels, label_step
+from ..admin.saga_outbox import OutboxContents, advise, describe_row, find_waiting, read_waiting
 from ..admin.saga_summary import (
     find_last_failure,
     iter_operations,
@@ -66,27 +70,44 @@ MAX_STEPS = 100
 
 def show_saga(coordinator: Coordinator, saga: str, *, as_json: bool) -> int:
     """Print the saga and return the exit code. Raise `TransactionError` for a damaged journal."""
-    if print_if_exists(coordinator, saga, as_json=as_json):
+    waiting = asyncio.run(find_waiting(coordinator, [saga]))
+    if print_if_exists(coordinator, saga, waiting.rows, as_json=as_json):
         return ExitCode.OK
-    report_not_found(saga, as_json=as_json)
+    report_not_found(saga, waiting.describe_gaps(), as_json=as_json)
     return ExitCode.NOT_FOUND
 
 
-def print_if_exists(coordinator: Coordinator, saga: str, *, as_json: bool) -> bool:
+def print_if_exists(
+    coordinator: Coordinator, saga: str, rows: Sequence[WaitingSagaRow] = (), *, as_json: bool
+) -> bool:
     """Print the saga or LRA with this id. If there is none, print nothing and return False."""
     detail = asyncio.run(_load_saga(coordinator, extract_lra_id(saga)))
-    if detail is None:
+    if detail is None and not rows:
         return False
     if as_json:
-        print_json(_to_json(detail))
+        document = _to_json(detail) if detail else {"saga": saga, "run": ""}
+        print_json({**document, "outbox_rows": msgspec.to_builtins(rows)})
+        return True
+    if detail is None:
+        print_line(f"{'saga':13} {saga}")
+        print_line(f"{'state':13} not in the log")
     else:
         _print_saga(detail, stdout_console())
+    if rows:
+        for row in rows:
+            print_line(f"{'saga outbox':13} {describe_row(row)}")
+        print_line(f"{'next':13} {advise(rows)}")
+        print_line(f"{'command':13} {_format_command(saga, SagaChoice('discard'))}")
     return True
 
 
-def report_not_found(saga: str, *, as_json: bool) -> None:
+def report_not_found(saga: str, gaps: Sequence[str] = (), *, as_json: bool) -> None:
     """Report that the saga does not exist, with the possible reasons."""
     reason = "it was never started, or has finished and was purged"
+    if gaps:
+        reason += ", or waits in a saga outbox that cannot be read"
+    for gap in gaps:
+        notify(gap)
     if as_json:
         print_json({"saga": saga, "why": reason, "exit_code": ExitCode.NOT_FOUND})
     listing = format_command("sagas", "list", "--all")
@@ -355,7 +376,18 @@ def print_saga_list(
     has_state = selection.include_ended or selection.state or selection.activity
     if not views and is_filtered and not has_state:
         stdout_console().print("Only unfinished sagas were searched: add --all for the others.")
+    _report_waiting(asyncio.run(read_waiting(coordinator, MAX_ROWS, due_only=False)))
     return ExitCode.OK
+
+
+def _report_waiting(waiting: OutboxContents) -> None:
+    """Name the sagas that a list of the log cannot show, whatever its filter."""
+    for database in sorted({row.database for row in waiting.rows}):
+        sagas = dict.fromkeys(row.saga for row in waiting.rows if row.database == database)
+        names = join_names(list(sagas)) + (", and possibly others" if waiting.capped else "")
+        print_line(f"Starts or events wait in the saga outbox of {database} for: {names}.")
+    for gap in waiting.describe_gaps():
+        notify(gap)
 
 
 async def _print_json(

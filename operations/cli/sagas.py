@@ -3,7 +3,8 @@
 An operator can, for example, resume a *parked* saga, which has stopped to wait for an intervention,
 or cancel a saga before its *pivot*, the step after which nothing is compensated.
 
-Only the log is opened, so databases and services may be down.
+Only the log is opened, so databases and services may be down. The databases are asked for the rows
+of their saga outboxes.
 """
 
 from __future__ import annotations
@@ -56,6 +57,7 @@ from ..admin.interventions import Intervention, apply_intervention, list_consequ
 from ..admin.resolve import parse_reason
 from ..admin.roles import BULK_SAGA_RULES, SAGA_RULES
 from ..admin.saga_labels import apply_labels, label_intervention
+from ..admin.saga_outbox import Discard, reject_waiting
 from ..admin.saga_values import parse_arguments, parse_step_result
 from ..admin.sagas import SagaReader
 from ..admin.starts import SagaIdTaken, Started, start_saga
@@ -160,7 +162,8 @@ def list_sagas(
 def show(saga: SagaArgument, options: CommonOptions) -> int:
     """Show one saga: its steps with their times, attempts, results and exceptions, as a tree.
 
-    Also lists the commands available for it. Changes nothing; safe to run at any time.
+    Also lists its rows in the saga outbox, and the commands available for it. Changes nothing; safe
+    to run at any time.
 
     Exits 0, or 5 when there is no such saga.
     """
@@ -391,6 +394,40 @@ def skip(
     return _intervene("skip", saga, reason, dry_run, options, step=step)
 
 
+@command(app)
+@audited(*SAGA_RULES["discard"], target=("saga",))
+def discard(
+    saga: SagaArgument, reason: Reason, dry_run: DryRun = False, *, options: CommonOptions
+) -> int:
+    """Delete a saga's rows from the saga outbox, so that its start or its events are lost.
+
+    If some of its rows are held because workers cannot move them, only those are deleted. A saga
+    that is in the log is not affected.
+
+    Exits 0, or 5 when the saga has no rows.
+    """
+    parse_reason(reason)
+    coordinator = options.load_with_existing_log()
+    plan = asyncio.run(Discard.plan(coordinator, saga))
+    code = ExitCode.OK if plan.rows else ExitCode.NOT_FOUND
+    if code:
+        message = f"saga {saga} has no rows in a saga outbox"
+    else:
+        message = plan.proposal if dry_run else asyncio.run(plan.run(coordinator))
+    set_outcome(f"refused: {message}" if code else message)
+    if options.json:
+        fields = {"saga": saga, "told": message, "dry_run": dry_run}
+        print_json({**fields, "consequences": plan.consequences, "exit_code": code})
+    elif code:
+        notify(message)
+    else:
+        text = f"dry run, nothing was changed: {message}" if dry_run else message
+        print_line(f"{text[0].upper()}{text[1:]}.")
+        for consequence in plan.consequences:
+            print_line(f"- {consequence}")
+    return code
+
+
 def _intervene(
     verb: str,
     saga: str,
@@ -428,7 +465,7 @@ async def intervene(
         with suppress(TransactionError):  # a recorded action must be reported even without labels
             if result and (run := await sagas.journal.find_saga(saga)):
                 return result, await label_intervention(sagas.journal, run, result)
-        return result, {}
+        return result or await reject_waiting(coordinator, saga), {}
 
 
 def _report_intervention(
@@ -682,7 +719,8 @@ async def _send_event(
     async with open_journals(coordinator) as sagas:
         await require_codec_to_append(sagas, saga)
         journal = await select_journal(sagas.journal, saga)
-        return await store.intervene(journal, saga, lambda state: interventions.send(state, sent))
+        result = await store.intervene(journal, saga, lambda state: interventions.send(state, sent))
+        return result or await reject_waiting(coordinator, saga)
 
 
 # The check before a deploy. Both commands only read the log.

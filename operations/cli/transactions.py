@@ -46,6 +46,7 @@ from ..admin.detail import (
 from ..admin.find import SearchMatch, SearchResult, describe_unreachable, find, parse_search
 from ..admin.next_action import LOST, IncidentChoice
 from ..admin.resolve import format_decision
+from ..admin.saga_outbox import read_waiting
 from ..admin.sagas import SagaGroup, classify_stuck, explain_stuck, list_locks_by_run, survey_sagas
 from ..admin.transaction_views import (
     BranchViewState,
@@ -306,7 +307,10 @@ async def list_stuck_sagas(
     coordinator: Coordinator, snapshot: ClusterSnapshot
 ) -> tuple[dict[str, StuckSagaRow], list[SagaGroup]]:
     """Return the stuck sagas in an open coordinator's log by run, and their groups."""
-    survey = await survey_sagas(coordinator, SagaMonitor(), snapshot.members)
+    outbox = await read_waiting(coordinator)
+    for gap in outbox.describe_gaps(snapshot.unreachable):
+        notify(gap)
+    survey = await survey_sagas(coordinator, SagaMonitor(), snapshot.members, outbox)
     locks = await list_locks_by_run(coordinator) if survey.stuck else {}
     rows = {}
     for saga in survey.stuck:

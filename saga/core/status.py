@@ -62,6 +62,7 @@ class SagaStatus(msgspec.Struct, frozen=True, kw_only=True):
         awaits_limit: An operation waits for a limit in its owner's memory.
         stored_due_ms: Its due time in the log, or 0.
         parent_run: The run of the saga that called it and waits for it.
+        outbox: If this stands for a row of a saga outbox, the participant that has the row.
     """
 
     saga: str
@@ -84,6 +85,7 @@ class SagaStatus(msgspec.Struct, frozen=True, kw_only=True):
     retrying: tuple[FailingOperation, ...] = ()
     stored_due_ms: int = 0
     parent_run: str = ""
+    outbox: str = ""
 
     def classify(self, now_ms: int, alive: Container[str]) -> str:
         """Return queued, sleeping, running, compensating or parked.

@@ -24,7 +24,8 @@ from syncpoint.saga.journal.monitor import StuckSaga
 
 from ...admin.consumer_watch import ConsumerWatch
 from ...admin.find import get_saga_page
-from ...admin.sagas import classify_stuck, explain_stuck
+from ...admin.saga_outbox import HELD_NEXT_STEP
+from ...admin.sagas import HELD_ROW, WAITING_ROW, classify_stuck, explain_stuck
 from ...admin.transaction_views import ClusterSnapshot
 from ..monitor.poller import PollResult
 from .consumers import get_consumer_page
@@ -51,6 +52,11 @@ _SAGA_NEXT_STEPS = {
         "Start a worker that has this function, and check the function's and the service's name. "
         "If one is running, read its warnings. Otherwise terminate the saga."
     ),
+    WAITING_ROW: (
+        "Start a worker that has this function and this database, and check the function's and the "
+        "service's name. Otherwise discard the row on the saga's page."
+    ),
+    HELD_ROW: HELD_NEXT_STEP,
 }
 
 

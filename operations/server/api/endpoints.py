@@ -30,6 +30,7 @@ from .dead_letters import DeadLetterQuery, DeadLetterResponse, show_dead_letter
 from .locks import free_lock, list_locks, show_lock
 from .members import list_members, send_drain_order, show_member
 from .overview import CheckCache, build_overview
+from .saga_outbox import discard_rows, explain_missing_saga
 from .sagas import (
     BulkSagaRequest,
     SagaActionRequest,
@@ -232,7 +233,7 @@ async def _sagas_for_reader(
 async def _saga_detail(
     context: APIContext, target: str, request: SagaPageQuery
 ) -> schemas.SagaResponse:
-    return await show_saga(context.coordinator, target)
+    return await show_saga(context.coordinator, context.poller.latest, target)
 
 
 async def _schedules(context: APIContext, target: str, request: EmptyQuery) -> starts.ScheduleList:
@@ -420,7 +421,8 @@ def _saga_endpoint(verb: str, summary: str, request_type: type[ActionRequest]) -
         context: APIContext, target: str, request: ActionRequest, by: str
     ) -> schemas.ActionResult:
         reader = await get_saga_reader(context.coordinator)
-        done = await intervene(reader, target, verb, request, by)
+        async with explain_missing_saga(context.coordinator, target):
+            done = await intervene(reader, target, verb, request, by)
         context.poller.wake()
         return done
 
@@ -432,7 +434,14 @@ def _saga_endpoint(verb: str, summary: str, request_type: type[ActionRequest]) -
 async def _send(
     context: APIContext, target: str, request: SendEventRequest, by: str
 ) -> schemas.ActionResult:
-    return await send_event(context.coordinator, target, request, by)
+    async with explain_missing_saga(context.coordinator, target):
+        return await send_event(context.coordinator, target, request, by)
+
+
+async def _discard(
+    context: APIContext, target: str, request: ActionRequest, by: str
+) -> schemas.ActionResult:
+    return await discard_rows(context.coordinator, context.poller, target, request)
 
 
 async def _start(
@@ -525,6 +534,15 @@ ACTION_ENDPOINTS = (
     _saga_endpoint("cancel", "Cancel a saga", ActionRequest),
     _saga_endpoint("compensate", "Compensate a parked saga", ActionRequest),
     _saga_endpoint("skip", "Skip one compensation", SkipRequest),
+    ActionEndpoint(
+        "/sagas/{target:path}/discard",
+        SAGA_RULES["discard"].name,
+        "Discard a saga's rows in the saga outbox",
+        ActionRequest,
+        schemas.ActionResult,
+        _discard,
+        SAGA_RULES["discard"].role,
+    ),
     ActionEndpoint(
         "/sagas/{target:path}/send",
         SAGA_RULES["send"].name,

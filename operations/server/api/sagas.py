@@ -44,6 +44,7 @@ from ...admin.interventions import (
 )
 from ...admin.roles import SAGA_RULES
 from ...admin.saga_labels import label_intervention
+from ...admin.saga_outbox import find_waiting
 from ...admin.saga_summary import list_held_events
 from ...admin.saga_values import InvalidResult, parse_step_result
 from ...admin.sagas import (
@@ -58,6 +59,7 @@ from ...admin.sagas import (
 from ...lra.journal import select_journal
 from ..errors import HTTPProblem, version_conflict
 from ..monitor.poller import PollResult
+from .saga_outbox import add_rows, describe_unlisted, show_waiting
 from .schemas import ActionResult, AvailableAction, SagaListResponse, SagaResponse
 from .transactions import ActionRequest, validate_reason
 
@@ -129,8 +131,15 @@ async def get_saga_reader(coordinator: Coordinator) -> SagaReader:
     )
 
 
-async def show_saga(coordinator: Coordinator, saga: str) -> SagaResponse:
-    """Return the full details of a saga."""
+async def show_saga(coordinator: Coordinator, poll: PollResult, saga: str) -> SagaResponse:
+    """Return the full details of a saga. The page of one in the log waits for no database."""
+    if response := await _show_logged(coordinator, saga):
+        return add_rows(response, [row for row in poll.survey.outbox.rows if row.saga == saga])
+    waiting = await find_waiting(coordinator, [saga])
+    return await _show_logged(coordinator, saga) or show_waiting(saga, waiting)
+
+
+async def _show_logged(coordinator: Coordinator, saga: str) -> SagaResponse | None:
     reader = await get_saga_reader(coordinator)
     try:
         detail = await describe_saga(reader, saga)
@@ -140,9 +149,7 @@ async def show_saga(coordinator: Coordinator, saga: str) -> SagaResponse:
         activity = "" if error.run.ended_ms else PARKED
         detail = SagaDetail(error.run, False, timeline, choices, None, "", activity=activity)
     if detail is None:
-        raise HTTPProblem(
-            404, f"there is no saga {saga}", "it was never started, or has finished and was purged"
-        )
+        return None
     return SagaResponse(
         saga=detail.run.start.saga,
         run=detail.run.start.run,
@@ -240,12 +247,11 @@ async def list_sagas(
             views.append(view)
     views = await explain_views(reader, views)
     after = after or coverage.stopped_after
-    gaps = coverage.describe_gaps()
+    gaps = [*coverage.describe_gaps(), *describe_unlisted(poll.survey)]
     if not (after or query.after):
         return SagaListResponse(views, None, len(views), gaps)
-    total = count_matching(
-        poll.survey.statuses, selection, reader.threshold, reader.alive, now_ms()
-    )
+    logged = [status for status in poll.survey.statuses if not status.outbox]
+    total = count_matching(logged, selection, reader.threshold, reader.alive, now_ms())
     is_outdated = poll.problem or (total or 0) <= len(views)
     return SagaListResponse(views, after, None if is_outdated else total, gaps)
 

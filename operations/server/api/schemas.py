@@ -20,6 +20,7 @@ from syncpoint.coordinator.engine.statistics.stats import DueWork
 from syncpoint.coordinator.log.base import OperatorDecision
 from syncpoint.coordinator.members.base import DrainOrder
 from syncpoint.coordinator.participant import Finding
+from syncpoint.coordinator.saga_outbox_inspection import WaitingSagaRow
 from syncpoint.saga.core.failing import FailingOperation, FailureKind
 from syncpoint.saga.core.interventions import RemainingChild
 from syncpoint.saga.core.timeline import StepLine, Timeline, Work
@@ -395,6 +396,9 @@ class SagaResponse(msgspec.Struct, frozen=True, kw_only=True):
 
     `explanation` is `summary` as the dashboard shows it, which also covers `blocker` and
     `held_events`. `blocker_options` are the actions on the blocker that can help this saga.
+
+    `outbox_rows` are its start and events in the saga outbox. While the log lacks the saga, `run`
+    is empty and `explanation` describes those rows.
     """
 
     saga: str
@@ -422,6 +426,7 @@ class SagaResponse(msgspec.Struct, frozen=True, kw_only=True):
     blocker: Blocker | None = None
     blocker_options: Sequence[AvailableAction] = ()
     missing_steps: Sequence[str] = ()
+    outbox_rows: Sequence[WaitingSagaRow] = ()
 
 
 class ActionResult(msgspec.Struct, frozen=True, kw_only=True):

@@ -10,14 +10,15 @@ import msgspec
 from syncpoint.saga.core.marks import PAST_PIVOT_NEXT_STEP
 from syncpoint.saga.core.park_advice import FUNCTION_NEXT_STEP
 
+from ...admin.sagas import HELD_ROW, WAITING_ROW
 from ..api.schemas import Alert, AlertDetail, AttentionGroup, AvailableAction, SagaResponse
 
 _NO_WORKER = "no worker"
 _SAGA_BUG = re.compile(r"(.+) raised an undeclared exception in ([\d,]+) saga")
 _GROUP_KINDS = {
-    "parked": ("parked saga", "failed compensation"),
+    "parked": ("parked saga", "failed compensation", HELD_ROW),
     "keeps failing": ("failing step", "failing compensation", "failing callback"),
-    _NO_WORKER: ("no worker", "not picked up"),
+    _NO_WORKER: ("no worker", "not picked up", WAITING_ROW),
 }
 
 

@@ -37,6 +37,7 @@ from syncpoint.saga.journal.listing import PARKED
 
 from ...admin.bulk import BulkResult
 from ...admin.saga_labels import apply_labels, label_step
+from ...admin.saga_outbox import describe_row
 from ...admin.saga_summary import find_last_failure, name_operation
 from ...admin.saga_values import format_arguments, format_indented, format_inline, parse_step_result
 from ...admin.transaction_views import TransactionViewState
@@ -90,6 +91,7 @@ class Dashboard:
             "branch_state": describe_branch,
             "labelled": apply_labels,
             "step_label": label_step,
+            "outbox_row": describe_row,
             "segment": lambda text: quote(text, safe=""),
         }
         self._templates.globals |= {

@@ -73,7 +73,9 @@ class ServiceSurvey:
             states[survey.find_service(status)].sagas.append(status)
         stuck = {saga.status.run: saga for saga in sagas.stuck}
         for name, state in states.items():
-            state.due = measure_sagas(state.sagas, members, at_ms, overdue_after)
+            state.due = measure_sagas(
+                state.sagas, members, at_ms, overdue_after, is_outbox_capped=sagas.outbox.capped
+            )
             state.stuck = [stuck[status.run] for status in state.sagas if status.run in stuck]
             is_down = bool(name) and not state.has_worker
             for status in state.sagas:

@@ -10,11 +10,10 @@ import pytest
 from msgspec.structs import replace
 
 from syncpoint import ConfigurationError, TransactionAborted, TransactionError
-from syncpoint._operations.admin import backup
 from syncpoint.coordinator.errors import LogUnavailable
-from syncpoint.coordinator.log import base
 from syncpoint.coordinator.members.cluster import ClusterView
 from tests.integration.backup.deployment import Service, restore_dumps
+from tests.integration.backup.held_capture import HeldCapture
 from tests.support.servers.postgres import query
 from tests.support.waiting import until
 
@@ -30,26 +29,6 @@ async def insert(service, database, key):
     async with service.coordinator.transaction():
         connection = await database.connection()
         await connection.execute("INSERT INTO transfer VALUES (%s)", (key,))
-
-
-class HeldCapture:
-    """Holds a backup, which runs in a thread, between its captures of the two databases."""
-
-    def __init__(self, monkeypatch):
-        self.has_accounts = threading.Event()
-        self.may_continue = threading.Event()
-        create_sentinel = backup._Database.create_sentinel
-
-        async def capture(database, *arguments):
-            if database.name == "ledger":
-                await until(self.may_continue.is_set)
-            await create_sentinel(database, *arguments)
-            if database.name == "accounts":
-                self.has_accounts.set()
-
-        monkeypatch.setattr(backup._Database, "create_sentinel", capture)
-        monkeypatch.setattr(base, "MAX_FREEZE_SECONDS", 30.0)
-        monkeypatch.setattr("syncpoint.coordinator.snapshot.MAX_ATTEMPT_SECONDS", 30.0)
 
 
 @pytest.mark.parametrize("layout", ["sqlite", "colocated", "separate"])

@@ -89,6 +89,7 @@ REQUIRED_ROLES: dict[str, Role | None] = {
     **page_and_api("POST /sagas/{target:path}/send", Role.APP),
     **page_and_api("POST /sagas/{target:path}/compensate", Role.RESOLVER),
     **page_and_api("POST /sagas/{target:path}/skip", Role.RESOLVER),
+    **page_and_api("POST /sagas/{target:path}/discard", Role.RESOLVER),
     **page_and_api("POST /locks/{target:path}/free", Role.RESOLVER),
     **page_and_api("POST /members/{target}/drain", Role.OPERATOR),
     **page_and_api("POST /members/{target}/resume", Role.OPERATOR),

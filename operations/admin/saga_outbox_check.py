@@ -1,0 +1,72 @@
+"""The findings of `syncpoint check` about the saga outbox of each database."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+
+from syncpoint.coordinator.coordinator import Coordinator
+from syncpoint.coordinator.errors import TransactionError
+from syncpoint.coordinator.participant import Finding, Level
+from syncpoint.coordinator.runtime.scheduling import now_ms
+from syncpoint.coordinator.saga_outbox_inspection import WaitingSagaRow
+from syncpoint.coordinator.time_format import format_age, pluralize
+from syncpoint.saga.worker.extension import list_runtimes
+
+from .saga_outbox import MAX_ROWS, advise, list_inspectors, read_waiting
+
+_SUBJECT = "saga outbox"
+_NO_TABLE = Finding(
+    _SUBJECT,
+    Level.OK,  # nothing shows whether the code needs it, and such a call raises
+    "there is no table, which only `using(connection)` and `connection=` need",
+    "run `syncpoint schema --apply` before you use them",
+)
+
+
+async def check_saga_outboxes(coordinator: Coordinator) -> dict[str, list[Finding]]:
+    """Return the findings by participant. One that is down has none: its own check reports that."""
+    contents = await read_waiting(coordinator)
+    findings: dict[str, list[Finding]] = {}
+    for name, outbox in list_inspectors(coordinator).items():
+        if name in contents.without_table:
+            findings[name] = [_NO_TABLE] if list_runtimes(coordinator) else []
+            continue
+        with suppress(TransactionError):
+            missing = await outbox.list_missing_privileges() or ()
+            rows = [row for row in contents.rows if row.database == name]
+            found = [*_check_rows(rows, coordinator.settings.overdue_after)]
+            if missing:
+                found.append(_report_privileges(missing))
+            elif name in contents.problems:
+                message = f"its rows cannot be counted: {contents.problems[name]}"
+                found.append(Finding(_SUBJECT, Level.NOTE, message))
+            findings[name] = found or [Finding(_SUBJECT, Level.OK, "no row is held or overdue")]
+    return findings
+
+
+def _report_privileges(missing: Sequence[str]) -> Finding:
+    """Only note them, since a role that just enqueues, or just works, does not need all four."""
+    message = (
+        f"the role lacks {', '.join(missing)} on syncpoint_saga_outbox; enqueueing needs INSERT, "
+        "and a worker needs SELECT, UPDATE and DELETE"
+    )
+    fix = "run the grants that `syncpoint schema --role ROLE` prints"
+    return Finding(_SUBJECT, Level.NOTE, message, fix)
+
+
+def _check_rows(rows: Sequence[WaitingSagaRow], overdue_after: float) -> Iterator[Finding]:
+    waiting = [row for row in rows if not row.problem]
+    at_ms = now_ms()
+    if overdue := [row for row in waiting if at_ms - row.due_ms > overdue_after * 1000]:
+        age = format_age((at_ms - min(row.due_ms for row in overdue)) / 1000)
+        message = f"no worker has moved {_count(overdue)}; the oldest has been due for {age}"
+        yield Finding(_SUBJECT, Level.NOTE, message, advise(overdue))
+    if held := [row for row in rows if row.problem]:
+        message = f"workers could not move {_count(held)}; saga {held[0].saga}: {held[0].problem}"
+        fix = "fix the cause, or delete a saga's held rows with `syncpoint sagas discard`"
+        yield Finding(_SUBJECT, Level.NOTE, message, fix)
+
+
+def _count(rows: Sequence[WaitingSagaRow]) -> str:
+    return ("at least " if len(rows) >= MAX_ROWS else "") + pluralize(len(rows), "row")
