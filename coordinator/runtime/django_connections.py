@@ -47,3 +47,9 @@ def close_connections() -> None:
     for connection in list_connections():
         with suppress(Exception):
             connection.close()
+
+
+def is_test_environment_set_up() -> bool:
+    """Return True after `setup_test_environment()`, which precedes a runner's databases."""
+    state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)
+    return hasattr(state, "saved_data")

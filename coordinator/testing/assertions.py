@@ -14,6 +14,7 @@ from ..model import BranchOutcomeKind, TransactionId, Verdict
 from ..participant import LastResource, OptionalLastResource, ask_last_resource
 from ..sanitize import escape_text
 from ..transaction.context import active_transaction
+from .enqueued import describe_held_rows
 from .services import STAND_IN_PARTICIPANT
 
 POLL_SECONDS = 0.02
@@ -35,7 +36,8 @@ async def assert_atomic(coordinator: Coordinator, *, within: float = 10.0) -> No
 
     Raises:
         AssertionError: A transaction is in doubt or still running, a branch ended against the
-            decision, or a participant does not confirm its branch of a recorded commit.
+            decision, or a participant does not confirm its branch of a recorded commit. Or a row
+            of the saga outbox is held, because no worker can move it.
         TransactionError: The call was made inside a transaction.
         ConfigurationError: The coordinator is closed and used the unnamed log `memory:`.
     """
@@ -77,6 +79,8 @@ async def _check(coordinator: Coordinator, within: float) -> None:
     problems = await settle(coordinator, within)
     if not problems:
         problems = [*await _describe_incidents(coordinator), *await _verify_commits(coordinator)]
+    problems = problems or await describe_held_rows(coordinator)
+    problems = problems or await describe_held_rows(coordinator)
     if problems:
         lines = "\n- ".join(map(escape_text, problems))
         raise AssertionError(f"not all transactions completed atomically:\n- {lines}")

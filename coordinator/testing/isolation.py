@@ -30,10 +30,13 @@ from ..runtime.loop_thread import LoopThread, run_on_loop
 from ..stores.postgresql.url import TEST_SCHEMA_PREFIX, PostgresURL, parse_log_address
 from ..urls.postgresql import format_url, list_servers
 from .assertions import settle
+from .enqueued import count_stored_rows, delete_waiting_rows, list_uncleaned_databases
 from .retries import DEFAULT_MAX_ATTEMPTS, retry_limit
 
 RECOVERY_SECONDS = 10.0
 """How long the end of the block tries to complete transactions that a test left in doubt."""
+
+_TEST_LOG = re.compile(rf"({TEST_SCHEMA_PREFIX}|^memory:testing-)[0-9a-f]{{16}}")
 
 
 def clean_log(
@@ -49,7 +52,8 @@ def clean_log(
 
     At the end, unfinished sagas are dropped without compensation, transactions in doubt are
     completed, and the temporary log is deleted. The configured log is not changed. A synchronous
-    step that is already running finishes in its thread.
+    step that is already running finishes in its thread. If the block has enqueued a saga on a
+    connection, the cluster's rows in the saga outbox are deleted, so use test databases.
 
     Args:
         *coordinators: The application's coordinators.
@@ -151,12 +155,14 @@ def _switch_to_temporary_log(
     group: list[Coordinator], stack: ExitStack, *, in_memory: bool, offline: bool
 ) -> None:
     """Move coordinators that share a log to a new one, and push the cleanup onto `stack`."""
-    log = _TemporaryLog(group, in_memory=in_memory or offline)
-    switches = [_LogSwitch(coordinator) for coordinator in group]
+    log = TemporaryLog(None if in_memory or offline else _choose_address(group))
+    switches = [LogSwitch(coordinator) for coordinator in group]
     for switch in switches:
         switch.close()
         stack.callback(switch.restore)
     stack.callback(lambda: log.delete(is_used=any(switch.was_used for switch in switches)))
+    for switch in switches if not offline else ():
+        stack.callback(switch.delete_enqueued)
     for switch in switches:
         stack.callback(switch.recover)
     for switch in switches:  # all stop before any recovers
@@ -164,25 +170,40 @@ def _switch_to_temporary_log(
         switch.start(log.url, offline=offline)
 
 
-class _TemporaryLog:
-    """A log with a random name, which the first coordinator that opens it creates."""
+def is_postgres_log(url: str) -> bool:
+    return url.startswith(("postgresql:", "postgres:"))
 
-    def __init__(self, group: list[Coordinator], *, in_memory: bool) -> None:
+
+def is_test_log(url: str) -> bool:
+    """Return True for a temporary log, and for that of `syncpoint.testing.coordinator`."""
+    return _TEST_LOG.search(url) is not None
+
+
+def _choose_address(group: list[Coordinator]) -> dict[str, str] | None:
+    """Return the database of the temporary log, or None if no participant can depend on it."""
+    configured = group[0].log_url
+    if not is_postgres_log(configured) or not any(
+        hasattr(participant, "commit_carrying")  # `LoggingLastResource`, while closed
+        for coordinator in group
+        for participant in coordinator.participants
+    ):
+        return None
+    address = follow_django_alias(parse_log_address(configured), group)
+    address.pop("failover", None)  # `follow` would reject the substitutes of `offline`
+    return address
+
+
+class TemporaryLog:
+    """A log with a random name, which the first coordinator that opens it creates.
+
+    It is a schema in the PostgreSQL database at `address`, or else in memory.
+    """
+
+    def __init__(self, address: dict[str, str] | None) -> None:
         self._name = f"{TEST_SCHEMA_PREFIX}{secrets.token_hex(8)}"
-        configured = group[0].log_url
-        self._is_schema = (
-            not in_memory
-            and configured.startswith(("postgresql:", "postgres:"))
-            and any(
-                hasattr(participant, "commit_carrying")  # `LoggingLastResource`, while closed
-                for coordinator in group
-                for participant in coordinator.participants
-            )
-        )
+        self._is_schema = address is not None
         self.url = f"memory:{self._name}"
-        if self._is_schema:
-            address = _follow_django_alias(parse_log_address(configured), group)
-            address.pop("failover", None)  # `follow` would reject the substitutes of `offline`
+        if address is not None:
             self.url = format_url(address | {"schema": self._name})
 
     def delete(self, *, is_used: bool) -> None:
@@ -196,7 +217,7 @@ class _TemporaryLog:
                 connection.execute(f"DROP SCHEMA IF EXISTS {self._name} CASCADE")
 
 
-def _follow_django_alias(log: dict[str, str], group: list[Coordinator]) -> dict[str, str]:
+def follow_django_alias(log: dict[str, str], group: list[Coordinator]) -> dict[str, str]:
     """Return the log's address, with the test database of a Django alias that shares it."""
     # The participant may have been created before or after the runner renamed its database.
     # Parallel runners also append the tox environment and the number of their worker.
@@ -218,8 +239,11 @@ def _follow_django_alias(log: dict[str, str], group: list[Coordinator]) -> dict[
 
 
 def _identify_login(address: dict[str, str]) -> tuple[object, ...]:
-    servers = [(host, port or "5432") for host, port in list_servers(address)]
-    return servers, address.get("user")
+    return normalize_servers(address), address.get("user")
+
+
+def normalize_servers(address: dict[str, str]) -> list[tuple[str, str]]:
+    return [(host, port or "5432") for host, port in list_servers(address)]
 
 
 class _OfflineParticipant(Memory):
@@ -254,7 +278,7 @@ class _OfflineBarriers:
         return None
 
 
-class _LogSwitch:
+class LogSwitch:
     """Moves one coordinator to a temporary log and back, on the event loop that has it open.
 
     As an extension of the coordinator, it notices when transactions are left to recovery.
@@ -262,7 +286,7 @@ class _LogSwitch:
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
-        self._configured_url = coordinator.log_url
+        self.configured_url = coordinator.log_url
         self._previous_substitutes = coordinator._substitutes
         self._was_blocking_closed = coordinator.blocking._closed
         self._runs_recovery = coordinator._recovery_task is not None
@@ -270,6 +294,7 @@ class _LogSwitch:
         self._application_loop = None if coordinator.blocking._loop_thread else coordinator.loop
         self._engines: list[TransactionEngine] = []
         self._has_crashed = False
+        self._stored_rows = count_stored_rows(coordinator)
         self.was_used = False
 
     def close(self) -> None:
@@ -290,7 +315,7 @@ class _LogSwitch:
                 each if isinstance(each, Memory) else _OfflineParticipant(each.name)
                 for each in coordinator.participants
             ]
-        coordinator.blocking._closed = False
+        self._allow_first_use(True)
         if not coordinator._is_in_use:
             coordinator._loop = None  # set again by any attempt to open it
         self._reopen()
@@ -314,12 +339,28 @@ class _LogSwitch:
         if self._has_crashed or has_lost_loop or any(engine.drivers for engine in self._engines):
             _run_in_new_loop(self._recover())
 
+    def delete_enqueued(self) -> None:
+        """Empty the saga outbox if the block has used it, or the next test would run its rows."""
+        has_stored = count_stored_rows(self._coordinator) > self._stored_rows
+        if has_stored and list_uncleaned_databases(self._coordinator):
+            self.was_used = True
+            _run_in_new_loop(self._delete_enqueued())
+
     def restore(self) -> None:
         """Return to the configured log, and to the state before the block."""
-        self._coordinator.log_url = self._configured_url
+        self._coordinator.log_url = self.configured_url
         self._coordinator._substitutes = self._previous_substitutes
-        self._coordinator.blocking._closed = self._was_blocking_closed
+        self._allow_first_use(not self._was_blocking_closed)
         self._reopen()
+
+    def resume(self, *, reopens: bool) -> None:
+        """After `close`, let a synchronous call open the coordinator, or reopen it on its loop."""
+        self._allow_first_use(not self._was_blocking_closed)
+        if reopens and self._application_loop is not None:
+            self._reopen()
+
+    def _allow_first_use(self, is_allowed: bool) -> None:
+        self._coordinator.blocking._closed = not is_allowed
 
     def _reopen(self) -> None:
         coordinator = self._coordinator
@@ -334,6 +375,13 @@ class _LogSwitch:
     async def _drop_sagas(self) -> None:
         for runtime in list_runtimes(self._coordinator):
             runtime.abort(TransactionError("the test has ended, and its sagas were dropped"))
+
+    async def _delete_enqueued(self) -> None:
+        await self._coordinator.open(sweep=False, tolerate_unreachable=True)
+        try:
+            await delete_waiting_rows(self._coordinator)
+        finally:
+            await self._coordinator.close()
 
     async def _recover(self) -> None:
         await self._coordinator.open(sweep=False)

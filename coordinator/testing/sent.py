@@ -6,7 +6,6 @@ aiokafka and psycopg are optional, so the functions import them when they are ca
 
 from __future__ import annotations
 
-import base64
 import dataclasses
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
@@ -17,20 +16,22 @@ from ..coordinator import Coordinator
 from ..errors import ConfigurationError, TransactionError
 from ..stores.postgresql.quoting import hex_bytea
 from ..transaction.context import active_transaction
+from .rows import (
+    fetch_in_transaction,
+    fetch_in_transaction_blocking,
+    parse_json_lines,
+    select_as_json_lines,
+)
 
 if TYPE_CHECKING:
     from syncpoint.participants.kafka.outbox.outbox import Outbox
 
-# JSON as lines of base64, which every driver can read, whatever its encoding and field size limit.
-_SELECT = """\
-SELECT unnest(string_to_array(
-           encode(convert_to(json_agg(entry ORDER BY id)::text, 'UTF8'), 'base64'), chr(10)))
-  FROM (SELECT id, topic, partition, timestamp_ms, header_keys,
-               encode(key, 'hex') AS key, encode(value, 'hex') AS value,
-               ARRAY(SELECT encode(unnest(header_values), 'hex')) AS header_values
-          FROM syncpoint_outbox
-         WHERE convert_to(participant, 'UTF8') = {participant} AND {condition}
-       ) AS entry"""
+_SELECT = select_as_json_lines("""\
+SELECT id, topic, partition, timestamp_ms, header_keys,
+       encode(key, 'hex') AS key, encode(value, 'hex') AS value,
+       ARRAY(SELECT encode(unnest(header_values), 'hex')) AS header_values
+  FROM syncpoint_outbox
+ WHERE convert_to(participant, 'UTF8') = {participant} AND {condition}""")
 
 # A visible row whose writer is in progress belongs to this transaction or one of its savepoints.
 # xmin lacks the epoch, so its full id is derived from its distance to the transaction's own id.
@@ -79,8 +80,8 @@ async def sent_records(
 
     Under `rolled_back`, these are the records of the test's transaction, or none after an exception
     has aborted it. Otherwise they are all visible records that no relay has published: committed
-    ones, and those in the transaction of `connection` or of a Django `TestCase`. If tests commit,
-    delete the rows of `syncpoint_outbox` between them.
+    ones, and those in the transaction of `connection` or of a Django `TestCase`. If tests commit
+    outside Django's runners, delete the rows of `syncpoint_outbox` between them.
 
     Args:
         coordinator: The application's coordinator. It must be open, unless `connection` is given
@@ -136,11 +137,8 @@ async def _fetch(coordinator: Coordinator, outbox: Outbox, query: str) -> Any:
             return await sync_to_async(_fetch_blocking)(coordinator, outbox, query, None)
     try:
         async with coordinator.transaction():
-            executor = await outbox.database._outbox_drivers.executor()
             with outbox.translate_errors():
-                if hasattr(executor, "fetch"):  # on asyncpg, `execute` returns no cursor
-                    return await executor.fetch(query)
-                return await _use_tuples(await executor.execute(query, ())).fetchall()
+                return await fetch_in_transaction(outbox.database, query)
     except TransactionError as error:
         if coordinator.is_closed:
             error.add_note("Or pass the test's session to sent_records() as connection=...")
@@ -158,12 +156,8 @@ def _fetch_blocking(
         from syncpoint.participants.local.connections import run_blocking
 
         return run_blocking(_fetch_on(coordinator, outbox, query, connection, is_async=False))
-    with coordinator.blocking.transaction():
-        executor = outbox._blocking_executor()
-        with outbox.translate_errors():
-            if hasattr(executor, "fetch"):  # on psycopg2, `execute` returns no cursor
-                return executor.fetch(query)
-            return _use_tuples(executor.execute(query, ())).fetchall()
+    with coordinator.blocking.transaction(), outbox.translate_errors():
+        return fetch_in_transaction_blocking(outbox.database, query)
 
 
 async def _fetch_on(
@@ -215,16 +209,8 @@ def _list_outboxes(coordinator: Coordinator) -> list[Outbox]:
     return outboxes
 
 
-def _use_tuples(cursor: Any) -> Any:
-    from psycopg.rows import tuple_row
-
-    cursor.row_factory = tuple_row
-    return cursor
-
-
 def _parse_records(rows: Sequence[Sequence[str]], topic: str | None) -> list[SentRecord]:
-    data = b"".join(base64.b64decode(line) for (line,) in rows)
-    entries = msgspec.json.decode(data or b"[]")
+    entries = parse_json_lines(rows)
     return [_parse_record(entry) for entry in entries if topic in (None, entry["topic"])]
 
 

@@ -19,6 +19,7 @@ from weakref import WeakKeyDictionary
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
 from syncpoint.coordinator.model import Branch, BranchId, LogId, TransactionId, Vote, VoteKind, Xid
 from syncpoint.coordinator.participant import Participant, ParticipantBinding, SendRequest
+from syncpoint.coordinator.runtime.django_connections import is_test_environment_set_up
 from syncpoint.coordinator.runtime.log_setup import log_branch
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
@@ -123,6 +124,9 @@ class KafkaResourceManager:
             return True
         if self._was_refused and not await self.id_pool.may_have_been_used():
             return False  # brokers log each denied request
+        is_outbox_test = self._mode is KafkaMode.OUTBOX and is_test_environment_set_up()
+        if is_outbox_test and not await self.id_pool.may_have_been_used():
+            return False  # Django's tests need no broker, and the configured one may be real
         try:
             await self.connect()
         except TransactionsUnavailable:

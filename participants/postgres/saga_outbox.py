@@ -48,25 +48,25 @@ class PostgresSagaOutbox:
 
     async def find_table(self) -> bool:
         """See `SagaOutbox.find_table`."""
-        self.has_table = bool(await self._execute(table.FIND))
+        self.has_table = bool(await self.execute(table.FIND))
         return self.has_table
 
     async def read_due(self, rows: RowFilter, limit: int, retries: int) -> list[SagaOutboxRow]:
         """See `SagaOutbox.read_due`."""
-        found = await self._execute(table.read_due_sql(rows, limit, retries))
+        found = await self.execute(table.read_due_sql(rows, limit, retries))
         return [table.parse_row(rows.cluster, columns) for columns in found]
 
     async def read_sagas(
         self, rows: RowFilter, sagas: Collection[str], limit: int, *, held_only: bool = False
     ) -> list[SagaOutboxRow]:
         """See `SagaOutbox.read_sagas`."""
-        found = await self._execute(table.read_sagas_sql(rows, sagas, limit, held_only=held_only))
+        found = await self.execute(table.read_sagas_sql(rows, sagas, limit, held_only=held_only))
         return [table.parse_row(rows.cluster, columns) for columns in found]
 
     async def settle(self, moved: Sequence[SagaOutboxRow], holds: Sequence[Hold]) -> None:
         """See `SagaOutbox.settle`."""
         if moved or holds:
-            await self._execute(table.settle_sql(moved, holds))
+            await self.execute(table.settle_sql(moved, holds))
 
     async def listen(self, wake: Callable[[], None]) -> None:
         """See `SagaOutbox.listen`. A pooler and a nearly full server are unsuitable."""
@@ -74,7 +74,7 @@ class PostgresSagaOutbox:
             manager = self._get_manager()
             if manager.pool.is_behind_pooler:
                 return
-            ((_, unused),) = await self._execute(notifications.INSPECT_SERVER)
+            ((_, unused),) = await self.execute(notifications.INSPECT_SERVER)
             if int(unused or 0) <= notifications.SPARE_CONNECTIONS:
                 return
             async with asyncio.timeout(RESPONSE_TIMEOUT):
@@ -90,7 +90,8 @@ class PostgresSagaOutbox:
                     RESPONSE_TIMEOUT,
                 )
 
-    async def _execute(self, statement: str) -> Sequence[Sequence[str | None]]:
+    async def execute(self, statement: str) -> Sequence[Sequence[str | None]]:
+        """Run a statement on a connection of the participant. A missing table has no rows."""
         reply = await self._get_manager().completer.execute(statement.encode())
         if reply.succeeded:
             return reply.rows

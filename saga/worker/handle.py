@@ -56,6 +56,7 @@ from . import event_sending
 from .child_sagas.awaited_children import AwaitedChildren, may_await_parked_child
 from .extension import list_runtimes
 from .lookup import find_or_move_saga
+from .on_demand import demand_sagas
 from .steps.step_context import NULL_RESULT, current_step
 
 if TYPE_CHECKING:
@@ -135,6 +136,7 @@ class RunHandle:
 
     async def result(self) -> Any:
         self._check_outside_start_transaction()
+        demand_sagas(self._runtime.coordinator)
         step = current_step()
         if step is None:
             return await self._wait_for_result()

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from syncpoint.coordinator import tracing
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.runtime.asyncio_compat import running_loop
-from syncpoint.coordinator.saga_outbox import SagaOutboxSender
+from syncpoint.coordinator.saga_outbox import SagaOutboxRow, SagaOutboxSender
 from syncpoint.coordinator.transaction.context import (
     active_transaction,
     ensure_no_snapshot,
@@ -45,7 +45,7 @@ class OutboxCalls:
         self._runtime = runtime
         self._coordinator = runtime.coordinator
         self._services = runtime.registry.services
-        self._payloads = runtime.coordinator._payloads
+        self._payloads = runtime.payloads
         self._wait = wait
 
     @cached_property
@@ -119,8 +119,12 @@ class OutboxCalls:
         row = outbox_rows.encode_start(
             self._payloads, self._coordinator.cluster, self._services.name, name, saga_id, body
         )
-        await self._sender.store(caller, row)
+        await self._store(caller, row)
         return OutboxHandle(self._runtime, saga, name, row.saga, body)
+
+    async def _store(self, caller: Any, row: SagaOutboxRow) -> None:
+        self._runtime.stored_rows += 1
+        await self._sender.store(caller, row)
 
     def send(self, caller: Any, saga_id: str, event: str, value: object, key: str | None) -> Any:
         """Store an event."""
@@ -135,7 +139,7 @@ class OutboxCalls:
             row = outbox_rows.encode_event(
                 self._payloads, self._coordinator.cluster, service, saga_id, sent, transaction
             )
-            await self._sender.store(caller, row)
+            await self._store(caller, row)
 
         storing = store_event()
         if caller.is_async:

@@ -34,6 +34,7 @@ from ..log_records import logger
 from ..registry import SagaRegistry
 from .discovery.pacing import MIN_POLL_INTERVAL, choose_poll_delay
 from .election import WorkerElection
+from .on_demand import may_have_real_rows
 from .outbox_writer import OutboxWriter, list_saga_ids
 from .polling import MAX_BATCH
 from .tasks import WorkerTasks
@@ -50,8 +51,11 @@ SKIP_SECONDS = 60.0
 
 def list_outboxes(coordinator: Coordinator) -> list[SagaOutbox]:
     """Return the outboxes whose rows a coordinator's workers move."""
-    participants = coordinator.participants
-    return [each.saga_outbox for each in participants if isinstance(each, SagaOutboxProvider)]
+    return [
+        each.saga_outbox
+        for each in coordinator.participants
+        if isinstance(each, SagaOutboxProvider) and not may_have_real_rows(coordinator, each)
+    ]
 
 
 class OutboxMover:

@@ -15,6 +15,7 @@ from . import evictable_function
 from .clock import WorkerClock
 from .engine import SagaEngine
 from .extension import list_runtimes
+from .on_demand import pause_if_on_demand
 from .outbox_mover import list_outboxes
 from .steps.executor import no_barriers_error
 
@@ -25,9 +26,13 @@ class SagaRuntime:
     def __init__(self, coordinator: Coordinator, registry: SagaRegistry) -> None:
         self.coordinator = coordinator
         self.registry = registry
+        self.payloads = coordinator._payloads
         self.current_engine: SagaEngine | None = None
         """None before the first use, and after the coordinator has closed."""
         self.clock = WorkerClock()
+        self.stored_rows = 0
+        """The rows that this process has inserted into the saga outbox, for the test kit."""
+        pause_if_on_demand(coordinator, registry)
 
     async def open(self) -> None:
         """Validate the definitions and start the saga engine. Called when the coordinator opens.

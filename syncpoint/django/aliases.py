@@ -17,6 +17,8 @@ from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.urls.postgresql import libpq_options
 from syncpoint.participants.orm.django.connections import DjangoAlias
 
+from .runners import watch_for_runners
+
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
 
@@ -58,6 +60,7 @@ def participant(
     adapter = find_adapter(url)
     database: PostgreSQLOrMySQL = adapter(alias if name is None else name, url, **options)
     database._django = DjangoAlias(database, alias, partial(read_alias_url, alias))
+    watch_for_runners()
     return database
 
 

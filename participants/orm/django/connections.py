@@ -19,7 +19,7 @@ from itertools import compress, repeat
 from operator import is_
 from types import NoneType, SimpleNamespace
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from django.conf import settings
 from django.db import Error, connections
@@ -32,7 +32,10 @@ from django.utils.connection import ConnectionProxy
 from syncpoint.adapter import Outcome, TransactionAborted, TransactionError, one_line
 from syncpoint.coordinator.errors import usage_error
 from syncpoint.coordinator.runtime import process_hooks
-from syncpoint.coordinator.runtime.django_connections import call_on_commit
+from syncpoint.coordinator.runtime.django_connections import (
+    call_on_commit,
+    is_test_environment_set_up,
+)
 from syncpoint.coordinator.runtime.outages import mark_database_outage, note_use
 from syncpoint.coordinator.transaction import context
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
@@ -59,6 +62,7 @@ from .statement_hook import StatementHook
 from .testing import (
     SurroundingWrites,
     has_test_database,
+    is_blocked_by_pytest,
     is_forbidden_by_test,
     is_in_test_case,
     reject_snapshot_write,
@@ -93,10 +97,17 @@ class DjangoAlias:
         self.alias = alias
         self.read_url = read_url
         self.initial_url = read_url()  # a test runner changes the database's name later
+        self._real_name = None if is_test_environment_set_up() else self._settings["NAME"]
         _aliases[participant] = alias
         self._backend = type(connections[alias])
-        for connection in self._list_connections():
+        self._first_connections = WeakSet(self._list_connections())
+        """They include that of the thread in which a runner's tests run."""
+        for connection in self._first_connections:
             _get_hooks(connection)
+
+    @property
+    def _settings(self) -> Any:
+        return connections.settings[self.alias]
 
     def _list_connections(self) -> list[Any]:
         referrers = gc.get_referrers(self._backend)  # Django does not list other threads' ones
@@ -108,12 +119,21 @@ class DjangoAlias:
         return is_in_test_case(connections[self.alias])
 
     def is_left_out_of_tests(self) -> bool:
-        """Return True in a test for which the runner has created only other aliases' databases."""
-        return (
-            any(map(has_test_database, connections.settings.values()))
-            and not has_test_database(connections.settings[self.alias])
-            and any(map(is_forbidden_by_test, self._list_connections()))
-        )
+        """Return True in a test that may not use the alias, which still has its real database."""
+        is_blocked = self.is_forbidden() or is_blocked_by_pytest(self._backend)
+        return is_blocked and not self._has_test_database()
+
+    def is_forbidden(self) -> bool:
+        """Return True if a running test case omits the alias from its `databases`."""
+        return any(map(is_forbidden_by_test, self._first_connections))
+
+    def is_on_test_database(self) -> bool:
+        """Return True if the runner has given the alias a database that this test may use."""
+        return self._has_test_database() and not self.is_forbidden()
+
+    def _has_test_database(self) -> bool:
+        """A real database may have the name of a test database, so it must also have changed."""
+        return has_test_database(self._settings) and self._settings["NAME"] != self._real_name
 
     def join(self, lock: Any = None) -> Any:
         """Begin the current transaction's branch, and return the driver's connection."""

@@ -40,6 +40,11 @@ def is_forbidden_by_test(connection: Any) -> bool:
     return type(connection.connect).__module__ == "django.test.testcases"
 
 
+def is_blocked_by_pytest(backend: Any) -> bool:
+    """Return True while pytest-django blocks all databases, as in a test that requests none."""
+    return str(backend.ensure_connection.__module__).startswith("pytest_django")
+
+
 def has_test_database(database: dict[str, Any]) -> bool:
     """Return True if an entry of `DATABASES` names the database that the runner creates."""
     test = database["TEST"]

@@ -15,7 +15,8 @@ import logging.config
 def configure(**loggers):
     handlers = {"console": {"class": "logging.StreamHandler"}}
     root = {"level": "INFO", "handlers": ["console"]}
-    logging.config.dictConfig({"version": 1, "handlers": handlers, "root": root, "loggers": loggers})
+    config = {"version": 1, "handlers": handlers, "root": root, "loggers": loggers}
+    logging.config.dictConfig(config)
 """
 APPLICATION = """
 import logging.config, os, signal

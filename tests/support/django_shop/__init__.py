@@ -1,0 +1,1 @@
+"""A Django project with a payment saga, whose tests set up nothing for Syncpoint."""
