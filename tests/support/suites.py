@@ -115,6 +115,7 @@ MAIN = (
     "integration/services/lra/test_lra_services.py",
     "integration/services/test_services.py",
     "integration/services/test_stale_reads.py",
+    "integration/services/test_stand_in.py",
     "integration/commands/test_resolve.py",
     "integration/server/test_serve.py",
 )
