@@ -117,7 +117,7 @@ relay-cost: setup  ## RELEASE=0.9.0: compare a relay's CPU and its time to a rea
 consumer-rate: setup  ## compare a consumer's CPU in mode outbox with mode prepared and FastStream; MEMORY=1 measures a large backlog
 	@$(BIN)/python -m benchmarks.consumer_rate $(if $(MEMORY),--memory)
 
-send-cost: setup  ## compare the CPU of send(connection=...) with a hand-written outbox; STACKS="django psycopg-sync"
+send-cost: setup  ## compare the CPU of send(connection=...) and using(...).enqueue() with a hand-written row; STACKS="django psycopg-sync"
 	@$(BIN)/python -m benchmarks.send_cost $(if $(STACKS),--stacks $(STACKS))
 
 job-cost: setup  ## compare the CPU of keyed calls and of a large row with 0.9.0; BY_HAND=1: with plain commits; LARGE=1 STACKS=django: 100 KB and 1 MB in every use

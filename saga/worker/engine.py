@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from syncpoint.coordinator.coordinator import Coordinator
+from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.errors import LogUnavailable, TransactionError
 from syncpoint.coordinator.log.journal import SagaRun
 from syncpoint.coordinator.members.base import SagaWorker
@@ -23,6 +24,7 @@ from syncpoint.coordinator.runtime.scheduling import (
     run_background_job,
     wait_with_timeout,
 )
+from syncpoint.coordinator.saga_outbox import SagaOutbox, SagaOutboxProvider
 
 from ..core.model import JournalEntry, SagaFinished
 from ..core.protocol import SagaPhase
@@ -202,7 +204,7 @@ class SagaEngine:
         self._purger = SagaPurger(coordinator, transactions, journal, election)
 
         writer = OutboxWriter(transactions, registry, journal, clock, queue, self.deliveries)
-        outboxes = list_outboxes(coordinator)
+        outboxes = _list_usable_outboxes(coordinator, transactions)
         self.mover = OutboxMover(
             outboxes, coordinator.cluster, transactions, registry, election, writer
         )
@@ -422,3 +424,15 @@ class SagaEngine:
         return describe_worker(
             self.registry.services.names, functions, rejected, missing, has_codec=has_codec
         )
+
+
+def _list_usable_outboxes(
+    coordinator: Coordinator, transactions: TransactionEngine
+) -> list[SagaOutbox]:
+    """Omit the outboxes of participants that a test has replaced or will not open."""
+    opened = transactions.participants
+    return [
+        each
+        for each in list_outboxes(coordinator)
+        if each.name in opened.left_out or isinstance(opened.get(each.name), SagaOutboxProvider)
+    ]

@@ -33,6 +33,7 @@ from syncpoint.participants.memory import Memory
 from syncpoint.participants.postgres.sql.saga_outbox_table import CHANNEL, TABLE
 from syncpoint.postgres import PostgreSQL
 from syncpoint.saga.journal.outbox_rows import decode_start
+from syncpoint.testing import clean_log
 from tests.integration.kafka.caller_connections import CALLERS, DRIVERS, open_caller, resolve
 from tests.integration.kafka.record_senders import DJANGO_VARIANTS
 from tests.integration.sagas.outbox_calls import (
@@ -164,6 +165,23 @@ async def test_committed_row_is_found_without_a_worker(client, connection, url):
             " early",
             " committed",
         ]
+
+
+async def test_unknown_id_raises_no_such_saga_without_table_or_database(client, url):
+    query(url, f"DROP TABLE {TABLE}")
+    with pytest.raises(NoSuchSaga):
+        await client.sagas.send("a", "answer")
+    shop = Shop(PostgreSQL("ledger", url))
+    async with clean_log(shop.coordinator, offline=True), shop.coordinator:
+        with pytest.raises(NoSuchSaga):
+            await shop.sagas.send("a", "answer")
+
+
+async def test_synchronous_session_of_asynchronous_engine_needs_no_await(url):
+    async with open_caller("asyncpg-async-session", url) as caller, caller.transaction():
+        pay = Shop(caller.database).pay.with_id("a")
+        await caller.connection.run_sync(lambda session: pay.using(session).enqueue("chair"))
+    assert list_rows(url) == ["a"]
 
 
 async def test_handle_does_not_answer_for_other_saga_with_its_id(client, connection):
