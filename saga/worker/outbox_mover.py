@@ -21,7 +21,7 @@ from syncpoint.coordinator.errors import LogUnavailable, TransactionError
 from syncpoint.coordinator.members.jobs import ElectedJob, Pause, RoundResult
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.coordinator.runtime.log_setup import describe_error_type, emit, retry_level
-from syncpoint.coordinator.runtime.scheduling import run_background_job
+from syncpoint.coordinator.runtime.scheduling import run_background_job, stop_tasks
 from syncpoint.coordinator.saga_outbox import (
     Hold,
     RowFilter,
@@ -91,12 +91,20 @@ class OutboxMover:
         Raises:
             TransactionError: No row was moved, and a database or the log has failed.
         """
-        moves = [table.move_saga(saga_id) for table in self._tables]
-        results = await asyncio.gather(*moves, return_exceptions=True)
-        errors = [result for result in results if isinstance(result, BaseException)]
-        if errors and True not in results:
-            raise errors[0]
-        return True in results
+        moves = [asyncio.create_task(table.move_saga(saga_id)) for table in self._tables]
+        failure = None
+        try:
+            for move in asyncio.as_completed(moves):  # another database may hang
+                try:
+                    if await move:
+                        return True
+                except TransactionError as error:
+                    failure = error
+        finally:
+            await stop_tasks(moves)
+        if failure is not None:
+            raise failure
+        return False
 
     async def move_all(self) -> None:
         """Move or hold all new rows now. Raises `TransactionError` if a server fails."""

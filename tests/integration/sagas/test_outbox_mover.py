@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from textwrap import dedent
+from urllib.parse import urlsplit
 
 import psycopg
 import pytest
@@ -20,6 +21,7 @@ from syncpoint.coordinator.members.jobs import Pause
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.coordinator.runtime.payloads import Payloads, is_encoded
 from syncpoint.coordinator.stores.postgresql.session import ScriptRunner
+from syncpoint.participants.postgres.connection.server_connection import RESPONSE_TIMEOUT
 from syncpoint.participants.postgres.sql import saga_outbox_table
 from syncpoint.participants.postgres.sql.saga_outbox_table import DEFINITION, TABLE
 from syncpoint.postgres import PostgreSQL
@@ -453,6 +455,17 @@ async def test_database_that_hangs_delays_only_its_own_rows(
         proxy.deliver.set()
         assert await worker.result("behind") == 1
     query(second_database, f"DROP TABLE {TABLE}")
+
+
+async def test_lookup_does_not_wait_for_another_database(url, second_database, log):
+    commit(url, start("found"))
+    async with (
+        Proxy(urlsplit(second_database).port) as proxy,
+        Service(log, proxy.url(second_database), url, run=False) as client,
+    ):
+        proxy.hold(TABLE.encode())
+        assert await asyncio.wait_for(client.engine.mover.move_saga("found"), RESPONSE_TIMEOUT / 2)
+        proxy.deliver.set()
 
 
 async def test_missing_table_is_silent_and_noticed_later(url, log, postgres_server, caplog):
