@@ -9,6 +9,7 @@
 | `connection_sends`                      | add `send(connection=...)` to a generated tree     |
 | `routed_sends`                          | add a send through another bind, database or table |
 | `plain_starts`                          | add sagas and events outside global transactions   |
+| `connection_sagas`                      | add sagas and events on the program's connections  |
 | `schedule`                              | order the steps of a program's tasks               |
 | `model`, `frames`, `calls`, `tenants`   | work out the results that the manual allows        |
 | `savepoints`, `locks`                   | follow rollbacks, and each lock's next holder      |

@@ -27,7 +27,9 @@ def plan_jobs(seeds, release=None, **options):
     for block in split_into_blocks(seeds):
         configuration = configure(block.start)
         if release in ("0.7.0", "0.8.0", "0.9.0"):
-            configuration = replace(configuration, has_saga_checks=False, has_send_checks=False)
+            configuration = replace(
+                configuration, has_saga_checks=False, has_send_checks=False, has_saga_outbox=False
+            )
         if release in ("0.7.0", "0.8.0"):
             configuration = replace(configuration, has_connection_sends=False)
         if release == "0.7.0":  # its outbox has neither consumers nor an order

@@ -58,6 +58,7 @@ class Configuration:
             block, and compensates after an undeclared exception.
         has_send_checks: False for a recorded release that accepts any object as `connection`, and
             lets it discard a record.
+        has_saga_outbox: False for a recorded release that lacks `using()`.
     """
 
     stack: str
@@ -68,6 +69,7 @@ class Configuration:
     has_connection_sends: bool = True
     has_saga_checks: bool = True
     has_send_checks: bool = True
+    has_saga_outbox: bool = True
 
     @property
     def is_sync(self):
@@ -93,6 +95,10 @@ class Configuration:
     @property
     def all_databases(self):
         return self.databases + STOCK_DB
+
+    @property
+    def postgres_databases(self):
+        return [db for db in self.databases if not self.is_mysql(db)]
 
     def is_mysql(self, db):
         return db == "b" and self.layout == "mysql"

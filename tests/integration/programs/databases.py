@@ -94,8 +94,15 @@ class PostgresTables:
             SELECT leaks, items, (SELECT array_agg(ARRAY[value, header]) FROM sent) FROM collect()
         """
 
+    def add_saga_outbox(self, statements):
+        for statement in statements:
+            self._connection.execute(statement)
+
+    def has_saga_rows(self):
+        return bool(self._connection.execute("SELECT FROM syncpoint_saga_outbox").rowcount)
+
     def add_unread_outbox(self, statements, schema):
-        """Create an outbox whose records are never collected, as if it had no relay."""
+        """Create an outbox whose rows are never collected, as if it had no relay or worker."""
         with self._connection.transaction():
             self._connection.execute(f"CREATE SCHEMA IF NOT EXISTS {schema}")
             self._connection.execute(f"SET LOCAL search_path = {schema}")

@@ -194,6 +194,16 @@ class Effect:
     circumstances: set = field(default_factory=set)
     tenant_circumstances: set = field(default_factory=set)
 
+    @property
+    def subject(self):
+        """The kind without the way by which it was sent, such as `saga` for a `plain saga`."""
+        return self.kind.split()[-1]
+
+    @property
+    def is_plain_send(self):
+        """True for a record, saga or event on a connection outside global transactions."""
+        return self.kind.startswith("plain ")
+
     def leave_undecided(self, reason):
         if self.undecided in (None, Undecided.OUTLIVED):
             self.undecided = reason

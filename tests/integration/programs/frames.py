@@ -31,6 +31,7 @@ from .tenants import NO_TENANT, Setting, is_foreign, list_allowed_tenants
 
 IMMEDIATE_FAILURES = ("bad", "conflict")
 UNCOMMITTED = (State.PENDING, State.SENT)
+WRITES = syntax.Write | syntax.SendThrough | syntax.EnqueueThrough | syntax.NotifyThrough
 NO_WRITES = syntax.Read | syntax.Open | syntax.Catch | syntax.Raise | syntax.Concurrently
 REFUSED_ROUTES = {
     Route.TWO_BINDS: Ground.OTHER_BIND,
@@ -38,6 +39,12 @@ REFUSED_ROUTES = {
     Route.TENANT: Ground.OTHER_OUTBOX,
     Route.USING: Ground.OTHER_ALIAS,
 }
+REFUSED_SAGA_ROUTES = {
+    Route.TWO_BINDS: Ground.OTHER_BIND,
+    Route.TENANT: Ground.OTHER_SAGA_OUTBOX,
+    Route.USING: Ground.OTHER_ALIAS,
+}
+"""Workers read the saga outbox of every participant, so another database is a correct route."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -159,7 +166,7 @@ class Frame:
             self.model.is_invalid |= isinstance(node, syntax.Savepoint | syntax.SetTenant)
             self.model.is_invalid |= self.is_held_by_suspended(handle)
             self.transaction.unenlisted.add(handle)
-            if isinstance(node, syntax.Write | syntax.SendThrough):
+            if isinstance(node, WRITES):
                 self.model.grounds.add(Ground.UNENLISTED)
         return handle
 
@@ -197,9 +204,9 @@ class Frame:
 
     def note_other_bind(self, handle):
         """A plain record may not commit apart from a write in its session's second database."""
-        if "b" in handle.dbs and any(each.kind == "plain record" for each in handle.effects):
+        if "b" in handle.dbs and any(each.is_plain_send for each in handle.effects):
             hides_writes = self.model.configuration.is_mysql("b")
-            if hides_writes or any(each.db == "b" for each in handle.effects):
+            if hides_writes or {"a", "b"} <= {each.db for each in handle.effects}:
                 self.model.grounds.add(Ground.OTHER_BIND)
 
     @contextmanager
@@ -442,7 +449,7 @@ class Frame:
         handle = self.find_handle(node)
         self.transaction.unenlisted.discard(handle)
         # Such a session cannot be enlisted, so it still holds its record after the abort.
-        if any(each.kind == "plain record" for each in handle.list_effects(State.SENT)):
+        if any(each.is_plain_send for each in handle.list_effects(State.SENT)):
             self.model.grounds.add(Ground.UNCOMMITTED_RECORD)
         with self.using(handle, flushes=False):
             yield
@@ -453,15 +460,21 @@ class Frame:
     def on_send(self, node, execution):
         return self.producing("record", execution, db="a", details={syntax.HEADERS[node.header]})
 
-    @contextmanager
     def on_send_through(self, node, execution):
-        """The record is a write of its session, also in a global transaction."""
+        return self.sending_through(node, self.on_send(node, execution))
+
+    def on_enqueue_through(self, node, execution):
+        return self.sending_through(node, self.producing("saga", execution, db=node.db))
+
+    def on_notify_through(self, node, execution):
+        return self.sending_through(node, self.producing("event", execution, db=node.db))
+
+    @contextmanager
+    def sending_through(self, node, producing):
+        """The record, saga or event is a write of its session, also in a global transaction."""
         handle = self.find_handle(node)
-        with (
-            self.using(handle, flushes=False, writes=True),
-            self.on_send(node, execution) as effect,
-        ):
-            effect.kind = "joined record" if self.is_active else "plain record"
+        with self.using(handle, flushes=False, writes=True), producing as effect:
+            effect.kind = f"{'joined' if self.is_active else 'plain'} {effect.kind}"
             yield
         if handle.is_own:
             effect.handle = handle
@@ -471,14 +484,15 @@ class Frame:
     @contextmanager
     def on_routed_send(self, node, execution):
         """The row and the record are both stored, or the statement raises and neither is."""
-        if ground := REFUSED_ROUTES.get(node.route):
+        if ground := (REFUSED_SAGA_ROUTES if node.is_saga else REFUSED_ROUTES).get(node.route):
             self.model.grounds.add(ground)
         row_db = "b" if node.route in (Route.OTHER_DATABASE, Route.USING) else "a"
+        kind = "routed saga" if node.is_saga else "routed record"
         with (
             self.producing("row", execution, db=row_db),
-            self.producing("routed record", execution, db="a") as record,
+            self.producing(kind, execution, db="a") as sent,
         ):
-            record.tag = f"record {execution.tag}"
+            sent.tag = f"saga-{execution.tag}" if node.is_saga else f"record {execution.tag}"
             yield
         if ground:
             self.model.disagree(f"accepted {node.route}")
@@ -550,13 +564,13 @@ class Frame:
     def closing_with_records(self, handles):
         """Surround the end of a block, which must raise if that discards a plain record."""
         sent = (effect for each in handles for effect in each.list_effects(State.SENT))
-        records = [each for each in sent if each.kind == "plain record"]
+        records = [each for each in sent if each.is_plain_send]
         if records:
             self.model.grounds.add(Ground.UNCOMMITTED_RECORD)
         yield
         is_decided = not (self.is_active or any(each.is_broken for each in handles))
         if is_decided and any(not each.undecided for each in records):
-            self.model.disagree("a session discarded a record in silence")
+            self.model.disagree(f"a session discarded a {records[0].subject} in silence")
 
     def close(self, handle):
         handle.in_block = False

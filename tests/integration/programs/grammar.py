@@ -13,6 +13,7 @@ from functools import partial
 
 from . import syntax
 from .configuration import STOCK_DB
+from .connection_sagas import add_connection_sagas
 from .connection_sends import add_connection_sends
 from .plain_starts import add_plain_starts
 from .routed_sends import add_routed_send
@@ -588,5 +589,5 @@ def generate(seed, configuration):
         program = Generator(f"{seed}.{attempt}", configuration).make_program()
         if sum(1 for _ in syntax.walk(program)) <= MAX_STATEMENTS:
             program = add_plain_starts(add_connection_sends(program, seed), seed)
-            return add_routed_send(program, seed)
+            return add_connection_sagas(add_routed_send(program, seed), seed)
     raise AssertionError("unreachable")

@@ -18,9 +18,10 @@ class Ground(Enum):
     INHERITED_TENANT = "TO DEFAULT"
     PLAIN_ATOMIC = "was rejected in Django's atomic"
     EARLIER_CALL = "declare_calls_independent"
-    UNCOMMITTED_RECORD = "was closed with a sent record"
+    UNCOMMITTED_RECORD = "was closed with a (sent record|stored saga or event)"
     OTHER_BIND = "has also used another bind"
     OTHER_OUTBOX = "no relay would publish the record"
+    OTHER_SAGA_OUTBOX = "no worker would read the saga or event"
     OTHER_ALIAS = "but the signal is for a row in"
 
     def __str__(self):

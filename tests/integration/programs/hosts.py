@@ -88,6 +88,10 @@ class SagaHost:
         if self._attempts > MAX_STEP_ATTEMPTS:
             raise Planned("an undeclared exception parks the saga")
 
+    async def move_rows(self):
+        """Move the saga outbox's rows, since waiting for the worker's next poll would be slow."""
+        await self.sagas._runtime.engine().mover.move_all()
+
     async def list_enqueued(self, effects):
         found = []
         for effect in effects:

@@ -238,6 +238,19 @@ def skip_joined_sends():
     ConnectionSender.send_blocking = lambda *arguments: current() or send(*arguments)
 
 
+def skip_joined_saga_rows():
+    """Plant a bug by which a saga or an event on a connection is lost in a global transaction."""
+    from syncpoint.participants.postgres.sending.sagas import PostgresSagaSender
+
+    store = PostgresSagaSender.store
+
+    async def store_if_plain(*arguments):
+        if current() is None:
+            await store(*arguments)
+
+    PostgresSagaSender.store = store_if_plain
+
+
 def forget_sent_records():
     """Plant a bug by which a session closes or commits without regard to its record."""
     from syncpoint.participants.postgres.sending import sessions

@@ -126,6 +126,11 @@ class Printer:
                 return [f"await idle_saga.with_id({self.tag(node)}).at(TOMORROW).enqueue()"]
             case syntax.Notify():
                 return [f"await sagas.blocking.send(INBOX, 'note', {self.tag(node)})"]
+            case syntax.EnqueueThrough():
+                return [self.enqueue_through(self.tag(node), self.connection(node), node.by_name)]
+            case syntax.NotifyThrough():
+                event = f"INBOX, 'note', {self.tag(node)}"
+                return [f"await sagas.blocking.send({event}, connection={self.connection(node)})"]
             case syntax.Raise():
                 return self.raise_error(node)
             case syntax.Catch():
@@ -181,8 +186,17 @@ class Printer:
             return [f"(await {self.target(node)}.get({account}, next_id())).note = {tag}"]
         return [f"row{node.number}.note = {tag}"]
 
+    def connection(self, node):
+        return f"connections[{django_alias(node.db)!r}]" if node.via == ORM else self.target(node)
+
+    def enqueue_through(self, tag, target, by_name=False):
+        if by_name:
+            options = f"id={tag}, at=TOMORROW, connection={target}"
+            return f"await sagas.blocking.enqueue(idle_saga.name, {options})"
+        return f"await idle_saga.with_id({tag}).using({target}).at(TOMORROW).enqueue()"
+
     def send_through(self, node):
-        target = "connections['default']" if node.via == ORM else self.target(node)
+        target = self.connection(node)
         headers = [("note", syntax.HEADERS[node.header])]
         record = f"value={self.tag(node)}.encode(), headers={headers}"
         if not node.is_batch:
@@ -196,6 +210,8 @@ class Printer:
     def routed_send(self, node):
         tag = self.tag(node)
         send = f"await events.blocking.send('orders', 'record ' + {tag}, connection=target)"
+        if node.is_saga:
+            send = self.enqueue_through(f"'saga-' + {tag}", "target")
         db = "b" if node.route == Route.OTHER_DATABASE else "a"
         tenant = "'SET LOCAL search_path = tenant, public'"
         if self.configuration.is_django:

@@ -18,11 +18,15 @@ def add_routed_send(program, seed):
     chooser = random.Random(f"{seed} routes")
     if not (program.configuration.has_send_checks and chooser.random() < SHARE):
         return program
+    return replace(program, body=(make_routed_send(program, chooser), *program.body))
+
+
+def make_routed_send(program, chooser, is_saga=False):
     number = max(node.number for node in syntax.walk(program)) + 1
     route = chooser.choice(list_routes(program.configuration))
     fails = route == Route.SPLIT and chooser.random() < 0.5
-    send = syntax.RoutedSend(number, route.value, "late-bad" if fails else "")
-    return replace(program, body=(syntax.Catch(number + 1, (send,)), *program.body))
+    send = syntax.RoutedSend(number, route.value, "late-bad" if fails else "", is_saga=is_saga)
+    return syntax.Catch(number + 1, (send,))
 
 
 def list_routes(configuration):

@@ -23,7 +23,7 @@ HEADERS = (b"plain", b"it's", b"50% \\n", "é".encode(), b"\x00\xff")
 
 
 class Route(StrEnum):
-    """The way of a `RoutedSend`. Syncpoint must accept the first two, and refuse the others."""
+    """The way of a `RoutedSend`. `frames` lists those that Syncpoint must refuse."""
 
     DIRECT = "direct"
     SPLIT = "a session that splits reads and writes"
@@ -126,11 +126,15 @@ class SendThrough(Access):
 
 @statement
 class RoutedSend(Node):
-    """A plain transaction with a row and a record. `failure` and `once` are those of `Write`."""
+    """A plain transaction with a row and a record. `failure` and `once` are those of `Write`.
+
+    With `is_saga`, it enqueues a saga in place of the record.
+    """
 
     route: str = Route.DIRECT.value
     failure: str = ""
     once: bool = False
+    is_saga: bool = False
 
 
 @statement
@@ -141,6 +145,18 @@ class Enqueue(Node):
 @statement
 class Notify(Node):
     """Send an event to a running saga."""
+
+
+@statement
+class EnqueueThrough(Access):
+    """Like `Enqueue`, with `using()`. With `by_name`, it calls `sagas.enqueue(connection=...)`."""
+
+    by_name: bool = False
+
+
+@statement
+class NotifyThrough(Access):
+    """Like `Notify`, with `connection=`."""
 
 
 @statement

@@ -15,6 +15,8 @@ from tests.support.tools import ROOT
 from . import syntax
 from .campaign import Campaign, plan_jobs, plan_replay
 from .configuration import BLOCK, ROTATION, STOCK_DB, Configuration, configure
+from .connection_sagas import uses_saga_outbox
+from .effects import Disagreement
 from .grammar import generate
 from .grounds import Ground
 from .known_faults import (
@@ -36,6 +38,7 @@ from .known_faults import (
     reuse_session_connection,
     send_through_reader,
     skip_before_commit_callbacks,
+    skip_joined_saga_rows,
     skip_joined_sends,
 )
 from .printer import print_program
@@ -97,6 +100,9 @@ def check(campaign, seeds):
     configuration = configure(seeds.start)
     if configuration.has_engine or configuration.is_django:
         assert report.counts["plain records stored"] > 0
+    if len(seeds) >= LONG_BATCH:
+        assert report.counts["joined sagas stored"] > 0
+        assert report.counts["joined events stored"] > 0
 
 
 @pytest.mark.parametrize("block", SAMPLE_BLOCKS + MYSQL_BLOCKS, ids=describe_block)
@@ -164,8 +170,21 @@ def test_lost_flush_is_found_and_shrunk(campaign):
     ],
 )
 def test_fault_of_a_connection_send_is_found(campaign, bug, seeds, kind):
-    jobs = plan_jobs(seeds, planted_bug=bug, selects=has_connection_send)
+    is_wanted = Disagreement(kind).covers  # the same bug may show first in a saga
+    jobs = plan_jobs(seeds, planted_bug=bug, selects=has_connection_send, is_wanted=is_wanted)
     assert kind in {each.disagreement.kind for each in campaign.run(jobs).findings}
+
+
+@pytest.mark.parametrize(
+    ("bug", "seeds", "kinds"),
+    [
+        (reuse_session_connection, range(20), {"extra plain saga"}),
+        (skip_joined_saga_rows, range(600, 640), {"missing joined saga", "missing joined event"}),
+    ],
+)
+def test_fault_of_the_saga_outbox_is_found(campaign, bug, seeds, kinds):
+    jobs = plan_jobs(seeds, planted_bug=bug, selects=uses_saga_outbox)
+    assert kinds <= {each.disagreement.kind for each in campaign.run(jobs).findings}
 
 
 def test_record_discarded_in_silence_is_found(campaign):
@@ -205,7 +224,8 @@ def test_record_sent_through_a_reader_is_found(campaign):
 def test_every_route_occurs():
     programs = (generate(seed, configure(seed)) for seed in range(0, LONG_PROGRAMS, 20))
     nodes = (node for program in programs for node in syntax.walk(program))
-    assert {each.route for each in nodes if isinstance(each, syntax.RoutedSend)} == set(Route)
+    found = {(each.route, each.is_saga) for each in nodes if isinstance(each, syntax.RoutedSend)}
+    assert found == {(route, is_saga) for route in Route for is_saga in (False, True)}
 
 
 @pytest.mark.long

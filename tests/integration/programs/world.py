@@ -26,6 +26,7 @@ from syncpoint.coordinator.transaction.context import current
 from syncpoint.http import Services
 from syncpoint.kafka import Kafka
 from syncpoint.schema import schema_statements
+from tests.faults.timing import holds_within
 from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.held_resources import list_held
 from tests.support.tools import ROOT
@@ -33,6 +34,7 @@ from tests.support.waiting import until
 
 from . import syntax
 from .configuration import STOCK_DB
+from .connection_sagas import uses_saga_outbox
 from .databases import ACCOUNTS, MySQLTables, PostgresTables
 from .effects import Disagreement
 from .errors import Planned
@@ -124,6 +126,8 @@ class World:
         if isinstance(second := self._tables.get("b"), PostgresTables):
             second.add_unread_outbox(outbox, "public")
         self._sagas = SagaHost(self.coordinator, configuration.is_sync)
+        if configuration.has_saga_outbox:
+            self._add_saga_outboxes()
         self._names |= {
             "INSERT": "INSERT INTO item (tag) VALUES ('{}')",
             "TOMORROW": timedelta(days=1),
@@ -171,7 +175,8 @@ class World:
             "take_turn": schedule.take_turn,
         }
         exec(compile(print_program(program, traced=True), "<program>", "exec"), names)
-        if syntax.Notify in kinds:
+        has_inbox = not kinds.isdisjoint({syntax.Notify, syntax.NotifyThrough})
+        if has_inbox:
             inbox = await self._sagas.inbox.with_id(names["INBOX"]).start()
 
         if not await self._run(names["request"], Frame(model, model.outside), schedule):
@@ -179,9 +184,12 @@ class World:
         if not await self._next_holders.finish(LEAK_SECONDS):
             return Verdict(model, [], [Disagreement("leak of a lock")], spoils_world=True)
 
-        if syntax.Notify in kinds:
+        if uses_saga_outbox(program) and not await self._drain_saga_outboxes():
+            return Verdict(model, [], [Disagreement("a saga's row stays")], spoils_world=True)
+
+        if has_inbox:
             tags += await self._sagas.close_inbox(inbox)
-        tags += await self._sagas.list_enqueued(e for e in model.effects if e.kind == "saga")
+        tags += await self._sagas.list_enqueued(e for e in model.effects if e.subject == "saga")
         stored, leaks = await self._collect(STOCK in services)
         stored += [(tag, "", "") for tag in tags]
         gc.collect(0)
@@ -200,6 +208,24 @@ class World:
                 tables.add_fence(schema_statements(coordinator, participants=[db]))
         self._coordinators.append(coordinator)
         return coordinator
+
+    def _add_saga_outboxes(self):
+        for db in self.configuration.postgres_databases:
+            schema = schema_statements(self.coordinator, participants=[db], log=False)
+            statements = [each for each in schema if "syncpoint_saga_outbox" in each]
+            self._tables[db].add_saga_outbox(statements)
+            if db == "a" and self.configuration.has_tenant_outbox:
+                self._tables[db].add_unread_outbox(statements, "tenant")
+
+    async def _drain_saga_outboxes(self):
+        """Move all rows to the log. Return False if one stays in its table."""
+        tables = [self._tables[db] for db in self.configuration.postgres_databases]
+
+        async def is_drained():
+            await self._sagas.move_rows()
+            return not any(each.has_saga_rows() for each in tables)
+
+        return await holds_within(is_drained, LEAK_SECONDS)
 
     async def _start_service(self, name):
         if self._hosts[name].is_started:
