@@ -177,9 +177,10 @@ torture-sagas: setup  ## SAGAS=10000 KILLS=200 LOG=postgresql RELEASE=0.9.0: che
 	@$(BIN)/python -m tests.faults.torture.sagas --sagas $(or $(SAGAS),10000) --kills $(or $(KILLS),200) \
 	    $(if $(LOG),--log $(LOG)) $(if $(RELEASE),--release $(RELEASE))
 
-torture-workers: setup  ## SAGAS=10000 KILLS=30 LOG=etcd PLANTED=1: check enqueued sagas and a concurrency limit while workers are killed
+torture-workers: setup  ## SAGAS=10000 KILLS=30 AIMED=30 LOG=etcd PLANTED=1 REPEATS=1: check enqueued sagas, the saga outbox and a concurrency limit while workers are killed
 	@$(BIN)/python -m tests.faults.torture.workers --sagas $(or $(SAGAS),10000) --kills $(or $(KILLS),30) \
-	    $(if $(LOG),--log $(LOG)) $(if $(SEED),--seed $(SEED)) $(if $(PLANTED),--planted)
+	    $(if $(AIMED),--aimed $(AIMED)) $(if $(LOG),--log $(LOG)) $(if $(SEED),--seed $(SEED)) \
+	    $(if $(PLANTED),--planted) $(if $(REPEATS),--repeats-events)
 
 torture-schedules: setup  ## MINUTES=10 LOG=etcd PLANTED=1: check that each occurrence of a schedule starts once while workers are killed
 	@$(BIN)/python -m tests.faults.torture.schedules --minutes $(or $(MINUTES),10) \

@@ -35,6 +35,10 @@ class WorkerPlan(msgspec.Struct, frozen=True):
     has_schedule: bool = False
     planted: bool = False
     """Make the limit one too high, and declare the schedule twice."""
+    database: str = ""
+    """The URL of the application's database, which has a saga outbox."""
+    repeats_events: bool = False
+    """Plant a bug by which an event is delivered again if its row is moved again."""
 
 
 class Call(msgspec.Struct, frozen=True):
@@ -93,7 +97,8 @@ class CountingService:
             self._rejected.add(call.number)
             return b"busy\n"
         self.calls.append(call)
-        self.numbers.add(call.number)
+        if call.operation != "open":
+            self.numbers.add(call.number)
         return b"ok\n"
 
 
@@ -107,7 +112,9 @@ class Fleet:
         """The workers' last messages."""
         self._environment = {**os.environ, PLAN_VARIABLE: msgspec.json.encode(plan).decode()}
         self._service = service
-        self._ready: list[asyncio.subprocess.Process] = []
+        self._running: dict[int, asyncio.subprocess.Process] = {}
+        self._ready: set[int] = set()
+        """The pids of the workers that have opened the log."""
 
     async def keep_worker_running(self) -> None:
         while not self.crashes:
@@ -119,10 +126,11 @@ class Fleet:
                 stdout=asyncio.subprocess.PIPE,
                 stderr=asyncio.subprocess.STDOUT,
             )
+            self._running[worker.pid] = worker
             try:
                 async for line in worker.stdout:
                     if b"this worker runs" in line:
-                        self._ready.append(worker)
+                        self._ready.add(worker.pid)
                     else:
                         self.output.append(f"{worker.pid}: {line.decode().rstrip()}")
                 code = await worker.wait()
@@ -149,14 +157,23 @@ class Fleet:
         return False
 
     async def wait_for_workers(self, count: int = WORKERS) -> bool:
-        return await self.wait_for(lambda: len(self._ready) >= count)
+        return await self.wait_for(lambda: len(self._list_ready()) >= count)
 
     def kill(self, random: Random, count: int = 1) -> None:
         """Kill up to `count` workers that have opened the log."""
-        for worker in random.sample(self._ready, min(count, len(self._ready))):
-            self._ready.remove(worker)
-            self._service.killed.add(worker.pid)
-            worker.kill()
+        ready = self._list_ready()
+        for pid in random.sample(ready, min(count, len(ready))):
+            self.kill_worker(pid)
+
+    def kill_worker(self, pid: int) -> None:
+        self._service.killed.add(pid)
+        self._running.pop(pid).kill()
+
+    def is_running(self, pid: int) -> bool:
+        return pid in self._running
+
+    def _list_ready(self) -> list[int]:
+        return [pid for pid in self._running if pid in self._ready]
 
     async def list_sagas(self) -> list[ListedSaga]:
         listed = page = await self.client.list(limit=PAGE)

@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from syncpoint import SagaState
-from tests.faults.torture import schedules, workers
+from tests.faults.torture import saga_outbox, schedules, workers
 from tests.faults.torture.fleet import Call, start_log
+from tests.faults.torture.saga_outbox import Received, Sent
 
 COMPLETED, COMPENSATED = SagaState.COMPLETED, SagaState.COMPENSATED
 
 ORDERS = [(f"order-{number}", COMPENSATED if number == 3 else COMPLETED) for number in range(4)]
 PAYMENTS = [*(Call(1, "charge", n, f"key-{n}") for n in range(4)), Call(1, "refund", 3, "undo")]
+
+COMMITTED = Sent(["inbox-1"], [("inbox-1", "a"), ("inbox-1", "b")])
+OPENING = Call(1, "open", 1, "token")
+RECEIVED = Received({"inbox-1": ["a", "b"]}, [OPENING, OPENING], rows=0)
 
 OCCURRENCES = [(f"tick/1970-01-01T00:00:0{second}Z", COMPLETED) for second in range(3)]
 TICKS = [Call(1, "tick", second, f"token-{second}", second + 0.1) for second in range(3)]
@@ -44,6 +51,28 @@ def test_worker_checker_detects_violation(states, calls, peak: int) -> None:
     assert workers.check(workers.Load(4, 0), states, calls, peak)
 
 
+def test_outbox_checker_accepts_repeated_step() -> None:
+    assert saga_outbox.check(COMMITTED, RECEIVED) == []
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        pytest.param({"rows": 1}, id="row left"),
+        pytest.param({"notes": {}, "openings": []}, id="saga lost"),
+        pytest.param({"notes": {"inbox-1": None}}, id="unfinished"),
+        pytest.param({"notes": {**RECEIVED.notes, "inbox-2": []}}, id="saga rolled back"),
+        pytest.param({"openings": [OPENING, Call(2, "open", 1, "other")]}, id="second start"),
+        pytest.param({"notes": {"inbox-1": ["a"]}}, id="event lost"),
+        pytest.param({"notes": {"inbox-1": ["a", "b", "a"]}}, id="event doubled"),
+        pytest.param({"notes": {"inbox-1": ["a", "b", "c"]}}, id="event rolled back"),
+        pytest.param({"notes": {"inbox-1": ["b", "a"]}}, id="events swapped"),
+    ],
+)
+def test_outbox_checker_detects_violation(changes) -> None:
+    assert saga_outbox.check(COMMITTED, replace(RECEIVED, **changes))
+
+
 def test_schedule_checker_accepts_repeated_step() -> None:
     assert schedules.check(range(3), OCCURRENCES, TICKS * 2) == []
 
@@ -65,7 +94,15 @@ def test_schedule_checker_detects_violation(states, calls) -> None:
 
 @pytest.mark.long
 async def test_enqueued_sagas_finish_within_limit_under_kills(log: str) -> None:
-    assert await workers.run(log, workers.Load(sagas=60, kills=2, concurrency=4)) == []
+    assert await workers.run(log, workers.Load(sagas=60, kills=2, aimed=3, concurrency=4)) == []
+
+
+@pytest.mark.long
+async def test_worker_torture_finds_repeated_event(log: str) -> None:
+    load = workers.Load(sagas=8, kills=0, aimed=1, repeats_events=True)
+    violations = await workers.run(log, load)
+    assert violations
+    assert all("more than once" in violation for violation in violations)
 
 
 @pytest.mark.long

@@ -8,15 +8,35 @@ import secrets
 from datetime import datetime
 
 import msgspec
+from msgspec.structs import replace
 
 from syncpoint import Coordinator, Sagas
+from syncpoint.postgres import PostgreSQL
+from syncpoint.saga.journal import outbox_rows
 from tests.faults.torture.fleet import PLAN_VARIABLE, SERVICE, WorkerPlan, is_declined
 
 plan = msgspec.json.decode(os.environ[PLAN_VARIABLE], type=WorkerPlan)
-coordinator = Coordinator(plan.log, cluster=SERVICE)
+database = f"{plan.database}?application_name={os.getpid()}"
+participants = [PostgreSQL("shop", database)] if plan.database else []
+coordinator = Coordinator(plan.log, cluster=SERVICE, participants=participants)
 sagas = Sagas(coordinator, service=SERVICE)
 payments = sagas.limit("payments", concurrency=plan.concurrency + int(plan.planted))
 idle_connections: list[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = []
+
+
+def forget_event_keys() -> None:
+    """Plant a bug by which an event gets a new key whenever its row is read."""
+    decode = outbox_rows.decode_event
+
+    def decode_with_new_key(*arguments):
+        event = decode(*arguments)
+        return replace(event, sent=replace(event.sent, key=secrets.token_hex(8)))
+
+    outbox_rows.decode_event = decode_with_new_key
+
+
+if plan.repeats_events:
+    forget_event_keys()
 
 
 class Declined(Exception):
@@ -60,6 +80,20 @@ async def place_order(number: int) -> None:
 @sagas.step(harmless=True)
 async def draw_token() -> str:
     return secrets.token_hex(8)
+
+
+@sagas.step(harmless=True, limit=payments)
+async def report_opening(number: int, token: str) -> None:
+    await call("open", number, token)
+
+
+@sagas.saga
+async def inbox(number: int) -> list[str]:
+    await report_opening(number, await draw_token())
+    notes = []
+    while (note := await sagas.event("note", str)) != "end":
+        notes.append(note)
+    return notes
 
 
 @sagas.step(harmless=True)
