@@ -73,7 +73,20 @@ class OrderTest(TestCase):
 """,
 }
 
-TABLES = "CREATE TABLE orders (item text PRIMARY KEY); CREATE TABLE shipment (item text)"
+TABLES = """
+CREATE TABLE orders (item text PRIMARY KEY);
+CREATE TABLE shipment (item text);
+CREATE TABLE charge (key text PRIMARY KEY, item text)
+"""
+
+_PAYMENTS = """
+import os
+import psycopg
+
+def charge(item, key):
+    with psycopg.connect(os.environ["LOG_URL"]) as provider:
+        provider.execute("INSERT INTO charge VALUES (%s, %s) ON CONFLICT DO NOTHING", (key, item))
+"""
 
 _MODELS = """
 class Order(Base):
@@ -106,6 +119,7 @@ async def main():
 asyncio.run(main())
 """,
     "shop/__init__.py": "",
+    "shop/payments.py": _PAYMENTS.replace("def charge", "async def charge"),
     "shop/database.py": f"""
 import os
 import sqlalchemy as sa
@@ -152,6 +166,7 @@ with sa.create_engine(url).begin() as connection:
     context.configure(connection)
     context.run_migrations()
 """,
+    "shop/payments.py": _PAYMENTS,
     "shop/__init__.py": """
 from flask import Flask
 from shop.database import db, url

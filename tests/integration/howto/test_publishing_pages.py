@@ -118,7 +118,9 @@ def test_sqlalchemy_project_publishes_and_consumes(
     passed = {"fastapi": "2 passed", "flask": "1 passed"}[framework]
     assert passed in project.run("pytest --asyncio-mode=auto")
     project.run("python client.py")
-    project.run("alembic downgrade base")  # the unpublished record must stay
-    values = project.run_worker(broker.bootstrap_servers, "SELECT 1 FROM shipment")
+    project.run("alembic downgrade base")  # the record and the saga must stay
+    assert query(project.url, "SELECT name FROM syncpoint_saga_outbox") == [("pay",)]
+    values = project.run_worker(broker.bootstrap_servers, "SELECT 1 FROM shipment, charge")
+    assert query(project.url, "SELECT item FROM charge") == [("desk",)]
     assert values == [b'{"item":"desk"}']
     assert query(project.url, "TABLE orders") == query(project.url, "TABLE shipment") == [("desk",)]
