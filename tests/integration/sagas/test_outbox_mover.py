@@ -457,6 +457,27 @@ async def test_database_that_hangs_delays_only_its_own_rows(
     query(second_database, f"DROP TABLE {TABLE}")
 
 
+async def test_second_worker_moves_the_rows_that_the_first_leaves(
+    url, postgres_server, monkeypatch
+):
+    log = postgres.new_log(postgres_server)
+    async with Service(log, url) as first, Service(log, url) as second:
+        duties = second.engine.transactions.duties
+        identity = second.coordinator.participants[0].identity
+        (duty,) = await until(
+            lambda: [
+                name
+                for name in duties.offered
+                if name.startswith("outbox/") and name.endswith(identity)
+            ]
+        )
+        await until(lambda: not duties.leads(duty))
+        writer = first.engine.mover._tables[0]._writer
+        monkeypatch.setattr(writer, "write", lambda *_: asyncio.Event().wait())
+        commit(url, start("left", 1))
+        assert await second.result("left") == 1
+
+
 async def test_lookup_does_not_wait_for_another_database(url, second_database, log):
     commit(url, start("found"))
     async with (
