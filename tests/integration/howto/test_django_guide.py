@@ -144,6 +144,7 @@ def test_guide_tests_pass_and_leave_real_database_unchanged(runner, stock_server
         assert "Ran 4 tests" in project.manage("test", "--no-input")
     else:
         files = ["orders/tests.py", "orders/test_orders.py"]
+        project.environment["PYTEST_ADDOPTS"] = "-p no:schemathesis"  # ours disables pytest-django
         assert "4 passed" in project.run("pytest", "--ds=shop.settings", "--no-migrations", *files)
     for table in ("syncpoint.log", "syncpoint_outbox", "syncpoint_saga_outbox"):
         assert query(url, f"TABLE {table}") == []

@@ -79,10 +79,7 @@ class LogTests(TransactionTestCase):
             self.assertIn("dbname=test_", coordinator.log_url)
 """
 
-WITHOUT_CLEAN_LOG = """
-    def setUp(self):
-        pass
-
+SECOND_WRITER = """
     def test_second_writer(self):
         from shop.transactions import ledger
         with coordinator.blocking.transaction():
@@ -177,18 +174,10 @@ def test_command_without_settings_module_names_the_variable(tmp_path):
     assert "Fix: set DJANGO_SETTINGS_MODULE" in output
 
 
-def test_clean_log_follows_alias_to_its_test_database(stock_server, second_database, tmp_path):
+def test_log_of_tests_follows_alias_to_its_test_database(stock_server, second_database, tmp_path):
     project = Project(tmp_path, new_database(stock_server), second_database)
-    assert "Ran 2 tests" in project.manage("test", "--no-input")
-
-
-def test_error_without_clean_log_names_it(stock_server, second_database, tmp_path):
-    project = Project(tmp_path, new_database(stock_server), second_database)
-    project.append("shop/tests.py", WITHOUT_CLEAN_LOG)
-    output = project.run(sys.executable, "manage.py", "test", "--no-input", code=1)
-    fixes = re.findall(r"TransactionAborted: .* Fix: (.*)", output)
-    assert len(fixes) == 2 and all("clean_log" in fix for fix in fixes), output
-    assert "keep the decision log" not in output
+    project.append("shop/tests.py", SECOND_WRITER)
+    assert "Ran 3 tests" in project.manage("test", "--no-input")
 
 
 @pytest.mark.parametrize(("tox", "suffix"), [("", ""), ("py312", "_py312_gw0")])
