@@ -28,7 +28,11 @@ def plan_jobs(seeds, release=None, **options):
         configuration = configure(block.start)
         if release in ("0.7.0", "0.8.0", "0.9.0"):
             configuration = replace(
-                configuration, has_saga_checks=False, has_send_checks=False, has_saga_outbox=False
+                configuration,
+                has_refusals=False,
+                has_saga_checks=False,
+                has_send_checks=False,
+                has_saga_outbox=False,
             )
         if release in ("0.7.0", "0.8.0"):
             configuration = replace(configuration, has_connection_sends=False)

@@ -54,6 +54,7 @@ class Configuration:
             `own-log`, which is otherwise like `two`.
         ordered: The option of the outbox, which is in `a`.
         has_connection_sends: False for a recorded release that lacks `send(connection=...)`.
+        has_refusals: False for a recorded release that lacks `Services(refusals=...)`.
         has_saga_checks: False for a recorded release that starts a saga in a plain `atomic()`
             block, and compensates after an undeclared exception.
         has_send_checks: False for a recorded release that accepts any object as `connection`, and
@@ -68,6 +69,7 @@ class Configuration:
     has_broker: bool = False
     has_connection_sends: bool = True
     has_saga_checks: bool = True
+    has_refusals: bool = True
     has_send_checks: bool = True
     has_saga_outbox: bool = True
 

@@ -712,7 +712,7 @@ class Frame:
         def enter_body():
             try:
                 yield inner.within(Circumstance.IN_SERVICE)
-                call.committed = True
+                call.committed = not node.refuses
             finally:
                 inner.end_transaction()
 

@@ -486,7 +486,10 @@ class Generator:
         inner = Scope(is_active=True, place="service", depth=scope.depth, is_in_stock=is_in_stock)
         body = self.block(inner, 2) + (self.make_failure(inner) if self.chance(0.2) else [])
         service = STOCK if is_in_stock else SHOP
-        return [self.new(syntax.CallService, service, self.chance(0.3), body=body)]
+        draw = self.random.random()
+        ignores_status = draw < 0.3
+        refuses = draw < 0.15 and self.configuration.has_refusals
+        return [self.new(syntax.CallService, service, ignores_status, refuses, body=body)]
 
     def make_stock_call(self, scope):
         """Return a call of an endpoint that only writes, or only reads."""

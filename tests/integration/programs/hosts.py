@@ -228,24 +228,26 @@ class ServiceHost:
             self._server = uvicorn.Server(uvicorn.Config(app, lifespan="off", log_config=None))
             self._serving = asyncio.create_task(self._server.serve([self._socket]))
 
-    def call_service(self, endpoint):
+    def call_service(self, endpoint, status=204):
         """Post a request that runs the function. Returns the response, or its awaitable."""
         path = f"/{next(self._numbers)}"
-        self._endpoints[path] = endpoint
+        self._endpoints[path] = endpoint, status
         return self._client.post(self.url + path)
 
     async def _asgi(self, scope, receive, send):
         self.running.add(scope["path"])
         try:
-            await self._endpoints.pop(scope["path"])()
-            await send({"type": "http.response.start", "status": 204})
+            endpoint, status = self._endpoints.pop(scope["path"])
+            await endpoint()
+            await send({"type": "http.response.start", "status": status})
             await send({"type": "http.response.body"})
         finally:
             self.running.remove(scope["path"])
 
     def _wsgi(self, environ, start_response):
-        self._endpoints.pop(environ["PATH_INFO"])()
-        start_response("204 No Content", [])
+        endpoint, status = self._endpoints.pop(environ["PATH_INFO"])
+        endpoint()
+        start_response(f"{status} Done", [])
         return []
 
 

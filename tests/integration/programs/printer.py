@@ -301,7 +301,8 @@ class Printer:
         endpoint = indent(f"async def {name}():", self.body_in_one_turn(node))
         self.coordinator = caller
         check = "" if node.ignores_status else ".raise_for_status()"
-        return [*endpoint, f"(await call_{node.service}({name})){check}"]
+        status = ", status=409" if node.refuses else ""
+        return [*endpoint, f"(await call_{node.service}({name}{status})){check}"]
 
     def run_tasks(self, node):
         names = ", ".join(f"task{task.number}" for task in node.body)

@@ -35,6 +35,8 @@ class Savepoint:
     def note_statement(self, node):
         """Describe a statement of the block for the campaign's counts."""
         match node:
+            case syntax.CallService(refuses=True):
+                self.contents.add("a refusing service")
             case syntax.CallService():
                 writes = any(isinstance(each, syntax.Write) for each in syntax.walk(node))
                 self.contents.add("a writing service" if writes else "a read-only service")

@@ -232,10 +232,12 @@ class CallService(Node):
 
     Attributes:
         service: `STOCK` has its own coordinator and database, and `SHOP` those of the caller.
+        refuses: True if it then responds with a status that the caller has declared as a refusal.
     """
 
     service: str
     ignores_status: bool = False
+    refuses: bool = False
     body: tuple = ()
 
 

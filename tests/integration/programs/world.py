@@ -114,7 +114,8 @@ class World:
         secret = secrets.token_hex(16)
         self._hosts = {name: ServiceHost(configuration.is_sync, secret) for name in (SHOP, STOCK)}
         urls = [host.url for host in self._hosts.values()]
-        self._services = Services("services", urls, secret=secret, verify=False)
+        declared = {"refusals": [409]} if configuration.has_refusals else {}
+        self._services = Services("services", urls, secret=secret, verify=False, **declared)
         databases = [self._names[db] for db in configuration.databases]
         self._coordinators = []
         self.coordinator = self._add_coordinator([*databases, events, self._services])
