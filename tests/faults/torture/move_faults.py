@@ -15,7 +15,7 @@ from tests.faults.torture.saga_outbox import TABLE, Application
 from tests.support.servers.signals import resume, suspend_process
 
 MAX_PAUSE = 8.0
-"""Long enough to be taken for dead, but too short to lose a part of the concurrency limit."""
+"""Seconds. The worker may be taken for dead, but keeps its part of the concurrency limit."""
 
 _GATE = 1
 """The key of the advisory lock for which each DELETE waits."""

@@ -8,8 +8,8 @@ The exit status is 1 unless every order ends correctly and the service counts at
 calls from living processes. Calls that it still works on for a killed process are shown separately.
 
 Every fourth order goes through the saga outbox, with the inboxes and events of `saga_outbox`. The
-aimed faults of `move_faults` kill or pause a worker while it moves those rows. `PLANTED=1` makes the
-limit one too high, and `REPEATS=1` plants a bug in that move.
+aimed faults of `move_faults` kill or pause a worker while it moves those rows. `PLANTED=1` makes
+the limit one too high, and `REPEATS=1` plants a bug in that move.
 """
 
 from __future__ import annotations
