@@ -23,7 +23,6 @@ from .isolation import (
     is_test_log,
     normalize_servers,
 )
-from .retries import retry_limit
 
 
 class AutomaticLogs:
@@ -35,7 +34,6 @@ class AutomaticLogs:
         """By the configured log, so that coordinators that share a log share the new one."""
         self._switches: dict[Coordinator, LogSwitch] = {}
         self._urls: dict[Coordinator, str] = {}
-        self._limits = ExitStack()
 
     def redirect(self, coordinator: Coordinator) -> None:
         """Move a coordinator that is about to open to a temporary log, if it needs one."""
@@ -47,7 +45,6 @@ class AutomaticLogs:
                 self._urls[coordinator] = self._logs[key].url
                 self._switches[coordinator] = LogSwitch(coordinator)
                 self._switches[coordinator].start(self._urls[coordinator], offline=False)
-                self._limits.enter_context(retry_limit(coordinator))
             end_on_demand(coordinator)
             if self._is_redirected(coordinator):
                 begin_on_demand(coordinator, is_automatic=True)
@@ -70,7 +67,6 @@ class AutomaticLogs:
             for before in map(LogSwitch, affected):
                 stack.callback(before.resume, reopens=reopens)
                 stack.callback(before.close)
-            stack.push(self._limits.pop_all())
             stack.callback(self._forget)
             for log in self._logs.values():
                 stack.callback(log.delete, is_used=True)

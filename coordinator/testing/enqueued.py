@@ -13,6 +13,7 @@ from typing import Any
 
 from syncpoint.saga.journal import outbox_rows, starts
 from syncpoint.saga.worker.extension import list_runtimes
+from syncpoint.saga.worker.on_demand import may_have_real_rows
 from syncpoint.saga.worker.runtime import SagaRuntime
 
 from ..coordinator import Coordinator
@@ -150,6 +151,7 @@ async def describe_held_rows(coordinator: Coordinator) -> list[str]:
         f"the {entry['kind']} {entry['name']} of saga {entry['saga']} is held in the saga outbox: "
         f"{entry['problem']}"
         for database in (_list_databases(coordinator) if count_stored_rows(coordinator) else ())
+        if not may_have_real_rows(coordinator, database)
         for entry in parse_json_lines(await database.saga_outbox.execute(query))
         if entry["problem"]
     ]

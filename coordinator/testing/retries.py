@@ -6,7 +6,7 @@ import asyncio
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 from syncpoint.saga.core.events import CallStep, FenceStep
 from syncpoint.saga.core.model import OperationKind, StepId
@@ -71,6 +71,12 @@ def retry_limit(
         )
     with _install([_RetryLimiter(coordinator, max_attempts) for coordinator in coordinators]):
         yield
+
+
+def default_retry_limit(coordinator: Coordinator) -> AbstractContextManager[None]:
+    """Apply `retry_limit`, unless a surrounding block has."""
+    has_limit = any(isinstance(each, _RetryLimiter) for each in coordinator._extensions)
+    return nullcontext() if has_limit else retry_limit(coordinator)
 
 
 def lenient_retry_limit(coordinator: Coordinator) -> AbstractContextManager[None]:

@@ -23,6 +23,7 @@ from .assertions import POLL_SECONDS
 from .automatic import list_aliases
 from .clock import is_busy
 from .enqueued import count_stored_rows, describe_held_rows, require_runtimes
+from .retries import default_retry_limit
 
 
 async def run_sagas(coordinator: Coordinator, *, within: float = 30.0) -> None:
@@ -31,6 +32,7 @@ async def run_sagas(coordinator: Coordinator, *, within: float = 30.0) -> None:
     This includes the saga outbox, and works with `Sagas(run=False)`, which runs nothing afterwards.
     A saga that waits for an event, a timer or its start time stays unfinished, and continues in a
     later call. A compensated saga is no error: check its effects, or the result of its handle.
+    `retry_limit` applies.
 
     Args:
         coordinator: The application's coordinator. It must be open.
@@ -41,12 +43,14 @@ async def run_sagas(coordinator: Coordinator, *, within: float = 30.0) -> None:
         TransactionError: The call was made in a transaction or a Django `TestCase`.
         ConfigurationError: The coordinator has no `Sagas`.
     """
+    runtimes = require_runtimes(coordinator, "run_sagas")
     if list_aliases(coordinator):
         from asgiref.sync import sync_to_async  # runs in the thread of the test's connection
 
         await sync_to_async(_ensure_not_in_test_case)(coordinator)
     _ensure_no_transaction()
-    await _run(coordinator, require_runtimes(coordinator, "run_sagas"), within)
+    with default_retry_limit(coordinator):
+        await _run(coordinator, runtimes, within)
 
 
 def run_sagas_blocking(coordinator: Coordinator, *, within: float = 30.0) -> None:
@@ -64,7 +68,8 @@ def run_sagas_blocking(coordinator: Coordinator, *, within: float = 30.0) -> Non
     runtimes = require_runtimes(coordinator, "run_sagas")
     _ensure_not_in_test_case(coordinator)
     _ensure_no_transaction()
-    coordinator.blocking.run(_run(coordinator, runtimes, within))
+    with default_retry_limit(coordinator):
+        coordinator.blocking.run(_run(coordinator, runtimes, within))
 
 
 def _ensure_not_in_test_case(coordinator: Coordinator) -> None:

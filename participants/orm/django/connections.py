@@ -226,12 +226,6 @@ def enlist(participant: Any, transaction: Any, given: Any, lock: Any = None) -> 
     return True
 
 
-def uses_test_database(name: str) -> bool:
-    """Return True if Django's test runner has replaced the database of the named participant."""
-    aliases = [alias for participant, alias in list(_aliases.items()) if participant.name == name]
-    return any(has_test_database(connections.settings[alias]) for alias in aliases)
-
-
 def _find_participants(transaction: Any) -> dict[str, Any]:
     """Return the participants of a transaction's coordinator that were created for an alias."""
     if not isinstance(transaction, RunningTransaction):  # None, or a conformance trial

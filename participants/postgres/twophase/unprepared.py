@@ -27,7 +27,6 @@ from syncpoint.coordinator.model import DecisionWrite, LogLocation
 from syncpoint.coordinator.runtime.log_setup import emit
 from syncpoint.coordinator.stores.postgresql.sql import INCARNATION, idle_timeout_sql
 
-from ...orm import is_in_django_test
 from ..connection.driver_session import AnySession
 from ..sql import statements
 from ..sql.statements import PrecommitState
@@ -42,10 +41,6 @@ ENABLE_PREPARE = (
     "reload is not enough), its standbys first"
 )
 GRANT_LOG = "run `syncpoint log create --role ROLE` as a privileged role"
-USE_CLEAN_LOG = (
-    "run the test in syncpoint.testing.clean_log(coordinator), which puts the log into Django's "
-    "test database if the log's URL has the alias's host, port, database and user"
-)
 VERIFY_SECONDS = 2
 """The server ends a transaction that holds the log's locks and is idle this long."""
 HAS_XID = b"SELECT pg_current_xact_id_if_assigned() IS NOT NULL"
@@ -56,8 +51,6 @@ def report(name: str, cause: str, fix: str) -> str:
 
     It is logged here because saga steps may retry without logging their exceptions' messages.
     """
-    if is_in_django_test(name):
-        fix = fix.replace(MOVE_LOG, USE_CLEAN_LOG)
     reason = (
         f"{name} cannot prepare (max_prepared_transactions is 0), and {cause}. Fix: {fix}; or "
         f"{ENABLE_PREPARE}"

@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from syncpoint import Coordinator, Sagas
+from syncpoint.participants.postgres.sql import saga_outbox_table
 from tests.support.marks import long
 from tests.support.servers.postgres import query
 from tests.support.tools import ROOT
@@ -28,7 +29,7 @@ PYTEST += (f"{CASES.replace('.', '/')}.py",)
 ALL_PASSED = r"Ran 9 tests|15 passed"
 REAL_ROW = """
 INSERT INTO syncpoint_saga_outbox (cluster, service, target_service, saga, kind, name, payload)
-VALUES ('shop', 'shop', 'shop', 'real', 'start', 'pay', '') RETURNING id"""
+VALUES ('shop', 'shop', 'shop', 'real', 'start', 'pay', '')"""
 
 
 class Shop:
@@ -151,6 +152,14 @@ def test_run_without_a_test_database_leaves_a_log_of_another_kind_alone(shop, ar
     assert re.search("Ran 2 tests|4 passed", shop.run(*arguments))
     assert not (tmp_path / "log.db").exists()
     assert query(shop.url, "SELECT tablename FROM pg_tables WHERE tablename ~ 'syncpoint'") == []
+
+
+def test_saga_outbox_of_a_real_database_is_not_moved(shop):
+    query(shop.url, saga_outbox_table.CREATE)
+    query(shop.url, REAL_ROW)
+    shop.variables["OTHER_URL"] = shop.url
+    assert "Ran 2 tests" in shop.run(*DJANGO, CASES, "-k", "compensated", "-k", "waits_for_it")
+    assert query(shop.url, "SELECT saga, problem FROM syncpoint_saga_outbox") == [("real", None)]
 
 
 def test_production_is_not_mistaken_for_a_test(shop):

@@ -24,7 +24,7 @@ from tests.support.django_project.models import Order
 from tests.support.django_project.shop import coordinator
 from tests.support.waiting import PATIENCE
 
-FIXES = r"atomic\(\).*transactional function.*atomic_requests\(\).*after the block.*on_commit"
+FIXES = r"atomic\(\).*connection.*transactional function.*atomic_requests\(\).*after the block"
 TOMORROW = timedelta(days=1)
 
 sagas = Sagas(coordinator, service="shop")

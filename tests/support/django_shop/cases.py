@@ -9,6 +9,7 @@ import os
 from urllib.request import urlopen
 
 import pytest
+from django.db import connection
 from django.test import LiveServerTestCase, SimpleTestCase, TestCase, TransactionTestCase
 
 from syncpoint import Coordinator, Sagas, SagaState, TransactionError
@@ -76,12 +77,14 @@ class Committing(TransactionTestCase):
         check_checkouts(self.client.get)
 
     def test_declined_payment_is_compensated(self):
-        check_checkouts(self.client.get)
+        charged.clear()
+        self.client.get("/checkout")
+        self.client.get("/checkout-once")
         with mock_step(charge, side_effect=Declined()):
             run_sagas_blocking(coordinator)
         assert [order.status for order in Order.objects.all()] == ["cancelled"] * 2
         assert sagas.blocking.handle("pay-1").status() is SagaState.COMPENSATED
-        assert enqueued_sagas_blocking(coordinator) == []
+        assert enqueued_sagas_blocking(coordinator, connection=connection) == []
         check_nothing_runs()
 
     def test_saga_runs_when_the_test_waits_for_it(self):

@@ -9,6 +9,7 @@ from django.conf import settings
 from syncpoint import Coordinator, Sagas
 from syncpoint import django as app
 from syncpoint.kafka import Kafka
+from syncpoint.postgres import PostgreSQL
 from tests.support.django_shop.models import Order
 
 if os.environ["FORM"] == "app":
@@ -18,7 +19,9 @@ if os.environ["FORM"] == "app":
 else:
     database = app.participant(name="shop")
     kafka = Kafka("events", settings.BROKERS, outbox=database)
-    coordinator = Coordinator(os.environ["LOG_URL"], cluster="shop", participants=[database, kafka])
+    others = [PostgreSQL("other", url) for url in os.environ.get("OTHER_URL", "").split()]
+    participants = [database, kafka, *others]
+    coordinator = Coordinator(os.environ["LOG_URL"], cluster="shop", participants=participants)
     sagas = Sagas(coordinator, service="shop")
 
 charged: list[int] = []
