@@ -107,6 +107,7 @@ MAIN = (
     "integration/stores/test_locks_on_logs.py",
     # Sagas
     "integration/sagas/test_enqueue.py",
+    "integration/sagas/test_outbox_calls.py::test_connection_conforms*and_savepoints",
     "integration/sagas/test_outbox_mover.py::test_paused_worker*",
     "integration/sagas/test_schedules.py",
     "integration/sagas/test_send_in_transaction.py",
