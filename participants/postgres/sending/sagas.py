@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Coroutine, Sequence
 from math import inf
 from time import monotonic
-from typing import Any
+from typing import Any, TypeVar
 
 from syncpoint.coordinator.engine.wakeups import QUIET_SECONDS
 from syncpoint.coordinator.errors import ConfigurationError, one_line
@@ -29,6 +29,7 @@ from .writer import ConnectionWriter
 
 logger = logging.getLogger("syncpoint.postgres")
 
+_T = TypeVar("_T")
 _UNDEFINED_TABLE = "42P01"
 _INSUFFICIENT_PRIVILEGE = "42501"
 
@@ -38,7 +39,6 @@ class PostgresSagaSender:
 
     name = "saga outbox"
     table = TABLE
-    run_blocking = staticmethod(run_blocking)
     wording = Wording(
         item="saga or event",
         verb="store",
@@ -75,6 +75,10 @@ class PostgresSagaSender:
         self._stored_at = now
         notifies = is_first and active_transaction() is None and not caller.is_two_phase()
         await self._writer.insert(caller, [build_insert(row, notifies=notifies)])
+
+    def run_blocking(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
+        """See `SagaOutboxSender.run_blocking`."""
+        return run_blocking(coroutine)
 
     # The methods of `OutboxTable`.
 
