@@ -13,7 +13,7 @@ from typing import Any
 
 from syncpoint.saga.journal import outbox_rows, starts
 from syncpoint.saga.worker.extension import list_runtimes
-from syncpoint.saga.worker.on_demand import may_have_real_rows
+from syncpoint.saga.worker.real_databases import may_have_real_rows
 from syncpoint.saga.worker.runtime import SagaRuntime
 
 from ..coordinator import Coordinator

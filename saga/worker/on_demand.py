@@ -3,41 +3,34 @@
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary
 
 from syncpoint.coordinator.coordinator import Coordinator
 
 from .extension import list_runtimes
+from .real_databases import unprepared
 
 if TYPE_CHECKING:
     from ..registry import SagaRegistry
 
 _configured: WeakKeyDictionary[Coordinator, dict[SagaRegistry, bool]] = WeakKeyDictionary()
 """The coordinators whose sagas run on demand, with the `run` argument of each `Sagas`."""
-_unprepared: WeakSet[Coordinator] = WeakSet()
-"""Those of them whose test has not asked for a temporary log, and so may have real databases."""
 
 
 def begin_on_demand(coordinator: Coordinator, *, is_automatic: bool) -> None:
     """Make a coordinator that is about to open a client, until `demand_sagas` is called."""
     _configured[coordinator] = {}
     if is_automatic:
-        _unprepared.add(coordinator)
+        unprepared.add(coordinator)
     for runtime in list_runtimes(coordinator):
         pause_if_on_demand(coordinator, runtime.registry)
 
 
 def end_on_demand(coordinator: Coordinator) -> None:
     """Return a closed coordinator to its configuration."""
-    _unprepared.discard(coordinator)
+    unprepared.discard(coordinator)
     for registry, runs_sagas in _configured.pop(coordinator, {}).items():
         registry.runs_sagas = runs_sagas
-
-
-def may_have_real_rows(coordinator: Coordinator, participant: object) -> bool:
-    """Return True for a database whose saga outbox a test must not move to its temporary log."""
-    alias = getattr(participant, "_django", None)
-    return coordinator in _unprepared and not (alias and alias.is_on_test_database())
 
 
 def pause_if_on_demand(coordinator: Coordinator, registry: SagaRegistry) -> None:

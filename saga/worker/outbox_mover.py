@@ -34,9 +34,9 @@ from ..log_records import logger
 from ..registry import SagaRegistry
 from .discovery.pacing import MIN_POLL_INTERVAL, choose_poll_delay
 from .election import WorkerElection
-from .on_demand import may_have_real_rows
 from .outbox_writer import OutboxWriter, list_saga_ids
 from .polling import MAX_BATCH
+from .real_databases import may_have_real_rows
 from .tasks import WorkerTasks
 
 MAX_ROWS_PER_SAGA = 100
