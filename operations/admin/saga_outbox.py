@@ -39,12 +39,14 @@ class OutboxContents(msgspec.Struct, frozen=True):
         problems: Why a database could not be read, by participant.
         without_table: The participants that have no saga outbox.
         capped: True if a database may have more rows than were read.
+        missing_privileges: What the role lacks, for each participant whose table was found.
     """
 
     rows: Sequence[WaitingSagaRow] = ()
     problems: Mapping[str, str] = {}
     without_table: Collection[str] = ()
     capped: bool = False
+    missing_privileges: Mapping[str, Sequence[str]] = {}
 
     def describe_gaps(self, reported: Container[str] = ()) -> list[str]:
         """Return a sentence for each unreadable database that is not `reported` otherwise."""
@@ -96,13 +98,15 @@ async def _read_all(
     found: dict[str, Sequence[WaitingSagaRow]] = {}
     problems = {}
     without_table = set()
+    missing_privileges = {}
 
     async def read_one(name: str, outbox: SagaOutboxInspector) -> None:
         try:
             async with asyncio.timeout(READ_TIMEOUT):
-                if await outbox.list_missing_privileges() is None:
+                if (missing := await outbox.list_missing_privileges()) is None:
                     without_table.add(name)
                 else:
+                    missing_privileges[name] = missing
                     found[name] = await read(outbox)
         except TransactionError as error:
             problems[name] = complete_commands(one_line(error))
@@ -120,7 +124,9 @@ async def _read_all(
     }
     is_capped = any(len(each) >= limit for each in found.values())
     ordered = [rows[key] for key in sorted(rows)]
-    return OutboxContents(ordered, dict(sorted(problems.items())), without_table, is_capped)
+    return OutboxContents(
+        ordered, dict(sorted(problems.items())), without_table, is_capped, missing_privileges
+    )
 
 
 def describe_row(row: WaitingSagaRow) -> str:

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.saga_outbox_inspection import WaitingSagaRow
 from syncpoint.coordinator.time_format import format_age, pluralize
 from syncpoint.saga.worker.extension import list_runtimes
 
-from .saga_outbox import MAX_ROWS, advise, list_inspectors, read_waiting
+from .saga_outbox import MAX_ROWS, advise, read_waiting
 
 _SUBJECT = "saga outbox"
 _NO_TABLE = Finding(
@@ -28,20 +26,17 @@ async def check_saga_outboxes(coordinator: Coordinator) -> dict[str, list[Findin
     """Return the findings by participant. One that is down has none: its own check reports that."""
     contents = await read_waiting(coordinator)
     findings: dict[str, list[Finding]] = {}
-    for name, outbox in list_inspectors(coordinator).items():
-        if name in contents.without_table:
-            findings[name] = [_NO_TABLE] if list_runtimes(coordinator) else []
-            continue
-        with suppress(TransactionError):
-            missing = await outbox.list_missing_privileges() or ()
-            rows = [row for row in contents.rows if row.database == name]
-            found = [*_check_rows(rows, coordinator.settings.overdue_after)]
-            if missing:
-                found.append(_report_privileges(missing))
-            elif name in contents.problems:
-                message = f"its rows cannot be counted: {contents.problems[name]}"
-                found.append(Finding(_SUBJECT, Level.NOTE, message))
-            findings[name] = found or [Finding(_SUBJECT, Level.OK, "no row is held or overdue")]
+    if list_runtimes(coordinator):
+        findings = {name: [_NO_TABLE] for name in contents.without_table}
+    for name, missing in contents.missing_privileges.items():
+        rows = [row for row in contents.rows if row.database == name]
+        found = [*_check_rows(rows, coordinator.settings.overdue_after)]
+        if missing:
+            found.append(_report_privileges(missing))
+        elif name in contents.problems:
+            message = f"its rows cannot be counted: {contents.problems[name]}"
+            found.append(Finding(_SUBJECT, Level.NOTE, message))
+        findings[name] = found or [Finding(_SUBJECT, Level.OK, "no row is held or overdue")]
     return findings
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 
@@ -263,6 +264,43 @@ async def test_api_finds_a_row_and_discards_what_its_preview_showed(shop):
         confirmed = request | {"version": version, "dry_run": False}
         assert (await resolver.post(path, json=confirmed)).status_code == 409
         assert len(shop.list_rows()) == 2
+
+
+async def test_held_event_is_shown_with_its_saga_in_the_log(shop):
+    await asyncio.to_thread(shop.run, "sagas", "start", "pay", "--id", "pay-1", "--at", "2h")
+    shop.send("pay-1")
+    shop.hold("event")
+    async with shop.serve() as server:
+        pages = await server.browser(Role.RESOLVER)
+        await pages.get("/")
+        await until(lambda: server.context.poller.latest.survey.stuck)
+        page = (await pages.get("/sagas/pay-1")).text
+        assert "The event paid is held" in page and 'action="/sagas/pay-1/discard"' in page
+        assert PROBLEM not in page, "the reason is not escaped"
+        metrics = (await server.client(server.token(Role.READER)).get("/metrics")).text
+        assert re.search(r'^syncpoint_sagas\w*\{.*"parked".*\} 1.0', metrics, re.MULTILINE)
+
+
+@pytest.mark.parametrize("has_table", [True, False])
+async def test_daemon_reports_an_outage_as_unknown_unless_there_was_no_table(
+    shop, postgres_server, has_table
+):
+    if not has_table:
+        query(shop.url, f"DROP TABLE {TABLE}")
+    ((name,),) = query(shop.url, "SELECT current_database()")
+    async with shop.serve() as server:
+        poller = server.context.poller
+        await poller.read_saga_outboxes()
+        query(postgres_server.url(), f'ALTER DATABASE "{name}" ALLOW_CONNECTIONS false')
+        try:
+            sessions = f"pg_stat_activity WHERE datname = '{name}'"
+            query(postgres_server.url(), f"SELECT pg_terminate_backend(pid, 30000) FROM {sessions}")
+            await poller.read_saga_outboxes()
+            await server.poll()
+            unknown = [(work.kind, work.name) for work in poller.due if work.problem]
+        finally:
+            query(postgres_server.url(), f'ALTER DATABASE "{name}" ALLOW_CONNECTIONS true')
+    assert unknown == ([("saga_outbox", "orders")] if has_table else [])
 
 
 def test_dashboard_leads_from_a_held_row_to_its_removal(shop, browser):
