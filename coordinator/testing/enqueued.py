@@ -232,7 +232,8 @@ async def _fetch(connection: object, query: str, *, is_async: bool) -> list[_Ent
 
 def _decode(runtimes: list[SagaRuntime], entry: _Entry) -> EnqueuedSaga:
     columns = {name: entry[name] for name in SagaOutboxRow.__struct_fields__}
-    row = SagaOutboxRow(**columns | {"payload": bytes.fromhex(entry["payload"])})
+    columns["payload"] = bytes.fromhex(entry["payload"])
+    row = SagaOutboxRow(**columns)
     payloads = runtimes[0].payloads
     if row.kind == RowKind.EVENT:
         value = outbox_rows.decode_event(payloads, row).sent.value

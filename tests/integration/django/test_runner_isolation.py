@@ -154,6 +154,19 @@ def test_run_without_a_test_database_leaves_a_log_of_another_kind_alone(shop, ar
     assert query(shop.url, "SELECT tablename FROM pg_tables WHERE tablename ~ 'syncpoint'") == []
 
 
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        long((*DJANGO, f"{PROJECT}.late_cases"), id="django"),
+        pytest.param((*PYTEST[:-1], f"{PROJECT.replace('.', '/')}/late_cases.py"), id="pytest"),
+    ],
+)
+def test_coordinator_that_a_running_test_imports_is_isolated(shop, arguments):
+    shop.variables["IMPORT_LATE"] = "1"
+    assert re.search("Ran 3 tests|3 passed", shop.run(*arguments))
+    shop.check_untouched()
+
+
 def test_saga_outbox_of_a_real_database_is_not_moved(shop):
     query(shop.url, saga_outbox_table.CREATE)
     query(shop.url, REAL_ROW)

@@ -12,6 +12,8 @@ class ShopConfig(AppConfig):
     name = __package__
 
     def ready(self):
+        if os.environ.get("IMPORT_LATE"):
+            return
         coordinator = import_module(f"{self.name}.sagas").coordinator
         if os.environ.get("OPEN_AT_START"):
             coordinator.blocking.open()
