@@ -116,6 +116,43 @@ def test_role_reaches_nothing_but_the_log(caller):
             application.execute("ROLLBACK PREPARED 'order'")
 
 
+def test_role_keeps_the_access_that_the_manual_lists(caller):
+    query(caller.url, "CREATE SCHEMA shared; CREATE TABLE shared.price AS SELECT 5")
+    query(
+        caller.url, "GRANT USAGE ON SCHEMA shared TO PUBLIC; GRANT SELECT ON shared.price TO PUBLIC"
+    )
+    with (
+        psycopg.connect(caller.url, autocommit=True, application_name="shop") as application,
+        psycopg.connect(caller.log_url, autocommit=True) as service,
+    ):
+
+        def read(statement):
+            return service.execute(statement).fetchall()
+
+        for privilege in ("SELECT", "INSERT", "UPDATE", "DELETE"):
+            assert read(f"SELECT has_table_privilege('syncpoint.log', '{privilege}')") == [(True,)]
+        [(source,)] = read("SELECT prosrc FROM pg_proc WHERE proname = 'read_balance'")
+        assert "public.account" in source
+        session = f"FROM pg_stat_activity WHERE pid = {application.info.backend_pid}"
+        assert read(f"SELECT usename, application_name {session}") == [
+            (application.info.user, "shop")
+        ]
+        assert read("SELECT * FROM shared.price") == [(5,)]
+
+        for sender, receiver in ((application, service), (service, application)):
+            receiver.execute("LISTEN orders")
+            sender.execute("UNLISTEN *; NOTIFY orders, 'payload'")
+            [notification] = receiver.notifies(timeout=PATIENCE, stop_after=1)
+            assert notification.payload == "payload"
+
+        service.execute("BEGIN; SELECT pg_advisory_xact_lock(1); PREPARE TRANSACTION 'own'")
+        try:
+            assert ("own",) in read("SELECT gid FROM pg_prepared_xacts")
+            assert application.execute("SELECT pg_try_advisory_lock(1)").fetchall() == [(False,)]
+        finally:
+            service.execute("ROLLBACK PREPARED 'own'")
+
+
 def test_check_passes_with_the_role(caller, second_database, tmp_path, capsys):
     config = tmp_path / "stock.toml"
     config.write_text(
