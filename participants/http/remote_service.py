@@ -262,7 +262,8 @@ class RemoteService:
             if may_continue and status in self._refusals:
                 transaction.calls.outage_status = None
                 # A refusal that may be due to a missed write is not the service's true answer.
-                reject_stale_read(transaction, call.call, votes.reads | votes.hidden_reads, {})
+                for reads in (votes.reads, votes.hidden_reads):
+                    reject_stale_read(transaction, call.call, reads, {})
                 return
             if (tables := get_call_tables(transaction)) is not None:
                 tables.hidden_reads.update(votes.hidden_reads)  # this service may refuse in turn

@@ -405,6 +405,9 @@ class PostgresResourceManager:
             raise TransactionError(f"{self._name}: the transaction of {entry.branch.xid} is over")
         else:
             xid = entry.branch.xid
+        row_changes = None
+        if isinstance(transaction, CalleeTransaction):
+            row_changes = RowChanges(follows_call=transaction.tables.follows_call)
         return BranchContext(
             self._name,
             xid,
@@ -414,7 +417,7 @@ class PostgresResourceManager:
             transaction.admission.slot,
             None if transaction.blocking else transaction.hooks.await_tracker,
             transaction.savepoints,
-            RowChanges() if isinstance(transaction, CalleeTransaction) else None,
+            row_changes,
         )
 
     def _create_branch(

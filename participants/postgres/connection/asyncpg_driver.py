@@ -21,7 +21,7 @@ from syncpoint.coordinator.runtime.frames import iter_frames
 from ..sql.parameters import Parameter, bind_parameters, inline_parameters
 from ..sql.responses import PostgresReply, is_replication_warning
 from . import asyncpg_binding
-from .driver import ConnectionState, Driver, reject_reset
+from .driver import ConnectionState, Driver, StatementReporter, reject_reset
 
 _NULL = r"\N"
 _EXECUTORS = ("query", "bind_execute", "bind_execute_many", "copy_in")
@@ -70,16 +70,21 @@ class AsyncpgDriver(Driver):
         self._transaction = self.raw.transaction()
         await self._transaction.start()
 
-    def watch(self, is_wanted: Callable[[], bool], report: Callable[[str], None]) -> None:
+    def watch(self, is_wanted: Callable[[], bool], report: StatementReporter) -> None:
         """Shadow methods of the protocol object, since a query logger runs in another context."""
         protocol = getattr(self.raw, "_protocol", None)
         if not hasattr(protocol, "__dict__"):
             return
         reset_query = self.raw.get_reset_query()
 
-        async def report_success(sending: Awaitable[Any], subject: Any) -> Any:
-            result = await sending
-            report(subject if isinstance(subject, str) else subject.query)
+        async def report_result(sending: Awaitable[Any], subject: Any) -> Any:
+            statement = subject if isinstance(subject, str) else subject.query
+            try:
+                result = await sending
+            except Exception as error:
+                report(statement, error)
+                raise
+            report(statement, None)
             return result
 
         def watched(send: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
@@ -87,7 +92,7 @@ class AsyncpgDriver(Driver):
                 check_reset()
             if not is_wanted():
                 return send(*args, **options)
-            return report_success(send(*args, **options), args[0] if args else options["state"])
+            return report_result(send(*args, **options), args[0] if args else options["state"])
 
         self._unwatched = protocol, vars(protocol).copy()
         for name in _EXECUTORS:

@@ -22,6 +22,8 @@ from ..sql.responses import PostgresReply
 StatementHook = Callable[[str], Awaitable[None] | None]
 """Receives a statement's text, and returns anything that must complete before it is sent."""
 
+StatementReporter = Callable[[str, Exception | None], None]
+
 RESET_FIX = "call reset() after the transaction, and leave its end to the transactional function"
 
 
@@ -92,8 +94,8 @@ class Driver(ABC):
         """Undo `intercept`, if it was called."""
 
     @abstractmethod
-    def watch(self, is_wanted: Callable[[], bool], report: Callable[[str], None]) -> None:
-        """Report the text of each statement that succeeds, if `is_wanted` when it is sent.
+    def watch(self, is_wanted: Callable[[], bool], report: StatementReporter) -> None:
+        """Report the text and any error of each statement, if `is_wanted` when it is sent.
 
         Also keep the driver's `reset()` from removing the guards of the branch unnoticed.
         """

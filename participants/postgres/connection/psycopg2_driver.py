@@ -25,7 +25,7 @@ from syncpoint.coordinator.runtime.loop_thread import run_in_thread
 
 from ..sql.parameters import Parameter, inline_parameters
 from ..sql.responses import PostgresReply
-from .driver import RESET_FIX, ConnectionState, Driver, reject_reset
+from .driver import RESET_FIX, ConnectionState, Driver, StatementReporter, reject_reset
 
 _STATES = {
     extensions.TRANSACTION_STATUS_IDLE: ConnectionState.IDLE,
@@ -51,7 +51,7 @@ REPLICATION_WARNING = re.compile(
     re.IGNORECASE,
 )
 
-_watchers: dict[int, tuple[Callable[[], bool], Callable[[str], None]]] = {}
+_watchers: dict[int, tuple[Callable[[], bool], StatementReporter]] = {}
 """The arguments of `watch`, by the id of the connection."""
 _reporting: set[int] = set()
 """The ids of the cursors whose running statement a subclass's method is going to report."""
@@ -139,7 +139,7 @@ class Psycopg2Driver(Driver):
         )
         return " ".join(filter(None, ("COMMIT; BEGIN", *modes)))
 
-    def watch(self, is_wanted: Callable[[], bool], report: Callable[[str], None]) -> None:
+    def watch(self, is_wanted: Callable[[], bool], report: StatementReporter) -> None:
         """Hook the subclasses of the cursor, and replace `cursor_factory` by one.
 
         The base class and the connection's `cursor()` are written in C and cannot be changed. So a
@@ -271,15 +271,24 @@ def _watch_method(name: str, send: Callable[..., Any]) -> Callable[..., Any]:
         _reporting.add(id(cursor))
         try:
             result = send(cursor, *args, **options)
+        except psycopg2.Error as error:
+            if not cursor.connection.closed:  # composing the text needs the connection
+                watcher[1](fixed_text or _find_text(cursor, args, options), error)
+            raise
         finally:
             _reporting.discard(id(cursor))
-        query = fixed_text or (args[0] if args else options.get("query", options.get("sql")))
-        if isinstance(query, sql.Composable):
-            query = query.as_string(cursor)
-        watcher[1](query.decode("latin-1") if isinstance(query, bytes) else str(query))
+        watcher[1](fixed_text or _find_text(cursor, args, options), None)
         return result
 
     return method
+
+
+def _find_text(cursor: Any, args: Sequence[Any], options: dict[str, Any]) -> str:
+    """Return the statement among the arguments of a cursor's method."""
+    query = args[0] if args else options.get("query", options.get("sql"))
+    if isinstance(query, sql.Composable):
+        query = query.as_string(cursor)
+    return query.decode("latin-1") if isinstance(query, bytes) else str(query)
 
 
 @contextmanager

@@ -208,8 +208,8 @@ class PostgresBranch:
         if self._tables is not None and changes is not None:
             database = _identify_database(server_info)
             self._tables.hidden_reads.add(database, changes.list_missed_names(), NEW_ROWS)
-            if changes.has_query:
-                self._tables.hidden_reads.add(database, [ANY_TABLE])
+            tables = [ANY_TABLE] if changes.may_have_read_any else changes.checked_tables
+            self._tables.hidden_reads.add(database, tables)
 
     def note_tables_so_far(self, value: str | None) -> None:
         """Note the value of `table_locks.READS_AND_WRITES` from just before a reload."""

@@ -146,6 +146,27 @@ async def test_refusals_apply_to_the_service_that_they_name(shop, log):
                     await client.post(f"{shop.url}/give?amount=1&status=409")
 
 
+@pytest.mark.parametrize("refusals", ["[409]", '{{ "{url}" = [409] }}'])
+async def test_refusals_are_read_from_the_configuration(shop, log, tmp_path, refusals):
+    config = tmp_path / "syncpoint.toml"
+    config.write_text(f"""
+        cluster = "shop"
+        log = "{log}"
+        [participants.services]
+        kind = "http"
+        urls = ["{shop.url}"]
+        secret = "{SECRET}"
+        refusals = {refusals.format(url=shop.url)}
+    """)
+    coordinator = Coordinator.from_config(config)
+    transport = coordinator.participant("services", Services).transport()
+    client = httpx.AsyncClient(transport=transport, base_url=shop.url, timeout=PATIENCE)
+    async with coordinator, client, coordinator.transaction():
+        await client.post("/give?amount=1&status=409")
+        await client.post("/give?amount=2")
+    assert await shop.settled() == (100, 102)
+
+
 async def test_temporary_error_with_a_declared_status_retries_the_transaction(shop):
     shop.payments.app.add_exception_handler(psycopg.Error, lambda *_: Response(status_code=409))
 

@@ -5,12 +5,16 @@ from __future__ import annotations
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
+import asyncpg
 import flask
 import httpx
 import psycopg
+import psycopg2
+import pymysql
 import pytest
 from fastapi import FastAPI, HTTPException, Response
 from sqlalchemy import create_engine, func, make_url, select, text
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import (
     DeclarativeBase,
@@ -349,6 +353,124 @@ async def test_declared_refusal_that_needs_no_earlier_write_continues(cluster, l
         await cluster.call("SELECT * FROM customer", INSERT, status=409)
         await cluster.call(SUM, DUPLICATE, independent=True)
     assert await count_charges(ledger) == 1
+
+
+async def serve_failing_statements(cluster, ledger, client):
+    """Start a service that runs its statements on `client`, and answers 409 if one fails."""
+    if client.startswith("sqlalchemy"):
+        engine = create_engine(sqlalchemy_url(ledger, client.partition("+")[2]))
+        cluster.stack.callback(engine.dispose)
+        participant = PostgreSQL("ledger", engine, auto_enlist="strict")
+    else:
+        participant = PostgreSQL("ledger", ledger)
+
+    if client == "asyncpg":
+
+        async def run(statements):
+            connection = await asyncpg.connect(ledger)
+            cluster.stack.callback(connection.terminate)
+            await participant.enlist(connection)
+            try:
+                for statement in statements:
+                    await connection.execute(statement)
+            except asyncpg.PostgresError as error:
+                raise HTTPException(409) from error
+
+        return await cluster.serve(participant, run)
+
+    coordinator = Coordinator(cluster.log, cluster="shop", participants=[participant])
+    cluster.stack.push_async_callback(asyncio.to_thread, coordinator.blocking.close)
+    app = flask.Flask(__name__)
+    app.wsgi_app = WSGITransactionMiddleware(app.wsgi_app, coordinator=coordinator, secret=SECRET)
+    for error in (DBAPIError, psycopg.Error, psycopg2.Error):
+        app.register_error_handler(error, lambda _: ("", 409))
+
+    @app.post("/")
+    def run_blocking():
+        if client.startswith("sqlalchemy"):
+            with Session(engine) as session, session.begin():
+                for statement in flask.request.json:
+                    session.execute(text(statement))
+            return ""
+        if client == "psycopg2":
+            connection = psycopg2.connect(ledger)
+            cluster.stack.callback(connection.close)
+            participant.blocking.enlist(connection)
+        else:
+            connection = participant.blocking.connection()
+        for statement in flask.request.json:
+            connection.cursor().execute(statement)
+        return ""
+
+    return cluster.stack.enter_context(serving_wsgi(app))
+
+
+@pytest.mark.parametrize(
+    "client", ["psycopg", "psycopg2", "asyncpg", "sqlalchemy+psycopg", "sqlalchemy+psycopg2"]
+)
+async def test_failed_statement_is_no_refusal_if_it_may_have_missed_a_write(
+    cluster, ledger, client, subtests
+):
+    query(ledger, "ALTER TABLE customer ADD CHECK (total >= 0)")
+    await cluster.connect(await serve_failing_statements(cluster, ledger, client), refusals=[409])
+    child = "INSERT INTO charge (customer) VALUES (5)"
+    for name, statement in {
+        "foreign key": child,
+        "subquery": "INSERT INTO event VALUES ((SELECT id FROM customer WHERE id = 5))",
+        "procedural code": "DO $$ BEGIN PERFORM FROM customer; RAISE 'unknown'; END $$",
+    }.items():
+        with subtests.test(name):
+            async with cluster.refused(r"may have read table (public\.)?customer"):
+                await cluster.call("INSERT INTO customer VALUES (5)")
+                await cluster.call(statement)
+    async with cluster.caller.transaction():
+        await cluster.call(INSERT)
+        for statement in (child, DUPLICATE, "UPDATE customer SET total = total - 1 WHERE id = 1"):
+            assert (await cluster.call(statement)).status_code == 409
+    assert await count_charges(ledger) == 1
+
+
+async def test_refusal_keeps_its_known_reads_beside_those_of_a_failed_statement(cluster, ledger):
+    url = await cluster.serve(PostgreSQL("ledger", ledger))
+    services = Services("downstream", url, secret=SECRET)
+    client = httpx.AsyncClient(transport=services.transport(), timeout=PATIENCE)
+    await cluster.stack.enter_async_context(client)
+
+    async def read_and_fail(statements):
+        await client.post(url, json=[SUM])
+        await client.post(url, json=statements)
+        raise HTTPException(409)
+
+    await cluster.connect(
+        url, relay := await cluster.serve(services, read_and_fail), refusals=[409]
+    )
+    async with cluster.refused():
+        await cluster.call(INSERT)
+        await cluster.call("INSERT INTO remark VALUES (5)", url=relay)
+
+
+async def test_refusal_on_mysql_frees_its_rows_and_compares_its_reads(cluster, mysql_database):
+    mysql_database.query("CREATE TABLE charge (id serial PRIMARY KEY, amount int)")
+    participant = MySQL("ledger", mysql_database.url)
+
+    async def run(statements):
+        try:
+            for statement in statements:
+                await execute(await participant.connection(), statement)
+        except pymysql.IntegrityError as error:
+            raise HTTPException(409) from error
+
+    await cluster.connect(await cluster.serve(participant, run), refusals=[409])
+    insert = "INSERT INTO charge VALUES (100, 5)"
+    async with cluster.refused(r"read table \w+\.charge, "):
+        await cluster.call(INSERT)
+        await cluster.call(SUM, insert, insert)
+    async with cluster.caller.transaction():
+        await cluster.call(INSERT)
+        assert (await cluster.call(insert, status=409)).status_code == 409
+        assert (await cluster.call(insert, insert)).status_code == 409
+        (await cluster.call(insert)).raise_for_status()
+    assert [int(total) for (total,) in mysql_database.query(SUM)] == [85]
 
 
 @pytest.mark.parametrize("relay_refusals", [[], [409]])
