@@ -473,9 +473,15 @@ class Frame:
     def sending_through(self, node, producing):
         """The record, saga or event is a write of its session, also in a global transaction."""
         handle = self.find_handle(node)
-        with self.using(handle, flushes=False, writes=True), producing as effect:
-            effect.kind = f"{'joined' if self.is_active else 'plain'} {effect.kind}"
-            yield
+        had_joined = handle in self.transaction.handles
+        try:
+            with self.using(handle, flushes=False, writes=True), producing as effect:
+                effect.kind = f"{'joined' if self.is_active else 'plain'} {effect.kind}"
+                yield
+        except ConfigurationError as error:
+            if "without a single bind" in str(error) and not had_joined:  # it stays untouched
+                self.transaction.handles.discard(handle)
+            raise
         if handle.is_own:
             effect.handle = handle
             effect.state = State.SENT
