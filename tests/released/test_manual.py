@@ -88,6 +88,7 @@ BREAKS = {
     f"{HOWTO}/test_saga_pages.py::test_barrier_example_takes_stock_and_puts_it_back": DECLARE,
     f"{SAGA_EXAMPLES}::test_examples_pass_tenant_to_child_and_recall_its_shipment": DECLARE,
     f"{SAGA_EXAMPLES}::test_example_compensates_unknown_outcome_by_key": 'exhausted="compensate"',
+    f"{HOWTO}/test_django_page.py::test_error_without_clean_log_names_it": "OK",  # no error now
     f"{SESSION_EXAMPLES}[True-uncommitted0]": "auto_enlist=True has been removed",
     f"{SESSION_EXAMPLES}[strict-uncommitted1]": "call the session's commit() in the function",
 }

@@ -78,6 +78,7 @@ MAIN = (
     "integration/postgres/managed/test_enlist.py",
     "integration/postgres/managed/test_managed_connections.py",
     "integration/postgres/orm/test_sessions.py",
+    "integration/postgres/testing/test_testing_saga_outbox.py::test_synchronous_client*",
     "integration/postgres/transaction/test_blocking_postgres.py",
     "integration/postgres/transaction/test_coordinator.py",
     "integration/postgres/transaction/test_deadlocks.py",
