@@ -34,7 +34,9 @@ def reference(name: str) -> str:
 
 def split_guide(name: str) -> tuple[str, str]:
     """Return a framework guide's parts about publishing and about global transactions."""
-    text = reference("django-without-app") if name == "django" else guide(name)
+    # The recorded tests of a release also call this, with that release's pages.
+    has_page = (DOCS / "reference" / f"{name}-without-app.md").exists()
+    text = reference(f"{name}-without-app") if has_page else guide(name)
     publishing, _, rest = text.rpartition("\n## Global transactions\n")
     return publishing, rest
 
