@@ -40,8 +40,8 @@ class SavepointLedger:
 
     is_used = False
     """False until the first savepoint. Earlier work need not be noted."""
-    has_rolled_back = False
-    """True once any savepoint has been rolled back."""
+    rollbacks = 0
+    """The number of rollbacks to a savepoint so far."""
     _mismatch: _Work | None = None
     """The first work that no open savepoint can correct."""
 
@@ -82,8 +82,8 @@ class SavepointLedger:
 
     def roll_back(self, database: str, name: str, *, stays_open: bool) -> None:
         """Record ROLLBACK TO SAVEPOINT. With `stays_open`, a new block begins under that name."""
-        self.has_rolled_back = True
         with self._lock:
+            self.rollbacks += 1
             if (index := self._unwind(database, name)) is None:
                 return
             has_block = self._open[index].has_block
@@ -94,8 +94,8 @@ class SavepointLedger:
 
     def withdraw(self, database: str, name: str) -> None:
         """Record a rollback whose sender has made sure that it undoes only its own work."""
-        self.has_rolled_back = True
         with self._lock:
+            self.rollbacks += 1
             if (index := self._unwind(database, name)) is not None:
                 for each in self._open[index:]:
                     each.work = {work: None for work in each.work if work.database != database}

@@ -187,6 +187,9 @@ class MySQLORMDatabase:
     def note_tables(self, transaction: Transaction, connection: Any) -> None:
         """Do nothing: the branch notes the tables of each statement."""
 
+    def note_reads_before_rollback(self, transaction: Transaction, connection: Any) -> None:
+        """Do nothing, as in `note_tables`."""
+
     def has_written(self, connection: Any) -> bool | None:
         """Compare the counters with those of the previous call in the same transaction."""
         driver = getattr(connection, "driver_connection", connection)

@@ -167,6 +167,9 @@ class SQLDatabase(Protocol):
     def note_tables(self, transaction: Transaction, connection: Any) -> None:
         """Add the tables that a called service has used on a DBAPI connection to `CallTables`."""
 
+    def note_reads_before_rollback(self, transaction: Transaction, connection: Any) -> None:
+        """Note the reads that the next statement, a rollback to a savepoint, is going to hide."""
+
     def watch_session(self, transaction: Transaction) -> SessionWatcher:
         """Return a watcher that receives the statements of the open branch's `connection()`."""
 

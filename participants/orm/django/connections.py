@@ -38,13 +38,14 @@ from syncpoint.coordinator.runtime.django_connections import (
 )
 from syncpoint.coordinator.runtime.outages import mark_database_outage, note_use
 from syncpoint.coordinator.transaction import context
-from syncpoint.coordinator.transaction.remote import CalleeTransaction
+from syncpoint.coordinator.transaction.remote import CalleeTransaction, get_call_tables
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
 from ..interface import (
     ROLLBACK_FIXTURE_HINT,
     ORMBranch,
     ORMReader,
+    SQLDatabase,
     Statement,
     StatementHistory,
     call_outside_snapshot,
@@ -440,6 +441,8 @@ class _ConnectionHooks:
         with self.connection.wrap_database_errors:
             block.branch.before_statement(str(statement))
         try:
+            if str(statement).startswith("ROLLBACK TO SAVEPOINT"):
+                block.note_reads_before_rollback()
             result = execute(statement, params, many, call)
         except BaseException as error:
             block.branch.note_error((isinstance(error, Error) and error.__cause__) or error)
@@ -567,6 +570,7 @@ class _Block:
         self._participant = participant
         self._is_explicit = is_explicit
         self._is_test = is_in_test_case(connection)
+        self._database: SQLDatabase | None = None
         self._test_savepoint: str | None = None
         self._settings: Sequence[Statement] = ()
         self._savepoints = list(hooks.savepoints)
@@ -607,6 +611,14 @@ class _Block:
         """Record a statement in a `TestCase`, where no branch sees it."""
         ledger = self.transaction.savepoints
         note_sql(ledger, self._participant.name, statement, self.connection.vendor)
+
+    def note_reads_before_rollback(self) -> None:
+        """In a called service, keep the reads of an `atomic()` block that may end in a refusal."""
+        tables = get_call_tables(self.transaction)
+        if self._database is not None and tables is not None and tables.needs_reads:
+            with self.connection.wrap_database_errors:
+                connection = self.connection.connection
+                self._database.note_reads_before_rollback(self.transaction, connection)
 
     def watch_driver(self) -> None:
         """Join before a statement on the driver's connection, or now if the driver cannot tell."""
@@ -651,6 +663,7 @@ class _Block:
             if self.branch is None:
                 self._restore_settings()
             self.branch = branch
+            self._database = database
             self._is_taken = True
         except Exception as error:
             if self.branch is None:  # an abort may be for a dead connection, unnoticed by Django

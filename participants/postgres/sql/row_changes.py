@@ -66,7 +66,8 @@ class RowChanges:
             return
         self._note_query(statement)
         if sqlstate == _FOREIGN_KEY_VIOLATION:
-            if match := _CHECKED_TABLE.search(str(error)):
+            detail = getattr(error, "detail", None) or error  # psycopg has it in the message
+            if match := _CHECKED_TABLE.search(str(detail)):
                 self.checked_tables.add(_normalize(match[1]))
             else:
                 self.may_have_read_any = True

@@ -180,6 +180,7 @@ class PostgresBranch:
     def report_tables(self, tables: CallTables) -> None:
         """Make the branch of a called service note the tables that it has used, when it ends."""
         self._tables = tables
+        self._locks_before_rollbacks: list[str] = []
         listed = table_locks.READS_AND_WRITES if tables.follows_call else table_locks.WRITES
         self._table_column = f", {listed}"
         tables.readers.append(self._read_tables)
@@ -198,18 +199,30 @@ class PostgresBranch:
                     if reply.succeeded:
                         self._note_tables(reply.rows[0][0], session.server_info)
                         ledger = self._context.savepoints
-                        is_complete = ledger is None or not ledger.has_rolled_back
+                        rollbacks = 0 if ledger is None else ledger.rollbacks
+                        is_complete = rollbacks == len(self._locks_before_rollbacks)
         finally:
-            if not is_complete and server_info is not None:
-                self._note_hidden_reads(server_info)
+            if server_info is not None:
+                self._note_hidden_reads(server_info, is_complete=is_complete)
 
-    def _note_hidden_reads(self, server_info: PostgresServerInfo) -> None:
+    def _note_hidden_reads(self, server_info: PostgresServerInfo, *, is_complete: bool) -> None:
+        """Add the reads before each rollback. Unless that `is_complete`, add the possible ones."""
         changes = self._context.row_changes
-        if self._tables is not None and changes is not None:
-            database = _identify_database(server_info)
-            self._tables.hidden_reads.add(database, changes.list_missed_names(), NEW_ROWS)
+        if self._tables is None or changes is None:
+            return
+        database = _identify_database(server_info)
+        hidden = self._tables.hidden_reads
+        for used in map(table_locks.parse, self._locks_before_rollbacks):
+            hidden.add(database, used.reads)
+            hidden.add(database, changes.list_missed(used.writes), NEW_ROWS)
+        if not is_complete:
             tables = [ANY_TABLE] if changes.may_have_read_any else changes.checked_tables
-            self._tables.hidden_reads.add(database, tables)
+            hidden.add(database, tables)
+            hidden.add(database, changes.list_missed_names(), NEW_ROWS)
+
+    def note_reads_before_rollback(self, value: str) -> None:
+        """Note `table_locks.READS_AND_WRITES` from just before a rollback to a savepoint."""
+        self._locks_before_rollbacks.append(value)
 
     def note_tables_so_far(self, value: str | None) -> None:
         """Note the value of `table_locks.READS_AND_WRITES` from just before a reload."""

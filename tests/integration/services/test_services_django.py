@@ -137,6 +137,7 @@ async def test_view_that_reads_an_earlier_write_needs_the_declaration(
 
 
 async def test_view_refuses_from_an_atomic_block(tmp_path, database, monkeypatch):
+    query(database, "CREATE TABLE token (id int PRIMARY KEY)")
     monkeypatch.setenv("USE_ORM", "1")
     log = f"sqlite:///{tmp_path / 'syncpoint.db'}"
     async with django("wsgi", log, database) as url:
@@ -150,8 +151,10 @@ async def test_view_refuses_from_an_atomic_block(tmp_path, database, monkeypatch
             assert (await client.get("/refuse_orm", params=params)).status_code == 404
 
         async with coordinator, client:
-            with pytest.raises(TransactionAborted, match=r"read table public\.account"):
-                await give_and_refuse({"read": True})
-            await give_and_refuse({})
+            read = "SELECT * FROM account"
+            for statements in ([read], [read, "INSERT INTO token VALUES (NULL)"]):
+                with pytest.raises(TransactionAborted, match=r"read table public\.account"):
+                    await give_and_refuse({"sql": statements})
+            await give_and_refuse({"sql": "SELECT * FROM token"})
         assert query(database, BALANCE) == [(130,)]
         assert not query(database, "SELECT 1 FROM account WHERE id = 'carol'")

@@ -357,6 +357,21 @@ async def test_declared_refusal_that_needs_no_earlier_write_continues(cluster, l
 
 async def serve_failing_statements(cluster, ledger, client):
     """Start a service that runs its statements on `client`, and answers 409 if one fails."""
+    if client == "sqlalchemy+asyncpg":
+        async_engine = create_async_engine(sqlalchemy_url(ledger, "asyncpg"))
+        cluster.stack.push_async_callback(async_engine.dispose)
+
+        async def run_in_session(statements):
+            try:
+                async with AsyncSession(async_engine) as session, session.begin():
+                    for statement in statements:
+                        await session.execute(text(statement))
+            except DBAPIError as error:
+                raise HTTPException(409) from error
+
+        participant = PostgreSQL("ledger", async_engine, auto_enlist="strict")
+        return await cluster.serve(participant, run_in_session)
+
     if client.startswith("sqlalchemy"):
         engine = create_engine(sqlalchemy_url(ledger, client.partition("+")[2]))
         cluster.stack.callback(engine.dispose)
@@ -406,7 +421,8 @@ async def serve_failing_statements(cluster, ledger, client):
 
 
 @pytest.mark.parametrize(
-    "client", ["psycopg", "psycopg2", "asyncpg", "sqlalchemy+psycopg", "sqlalchemy+psycopg2"]
+    "client",
+    [orm + driver for orm in ("", "sqlalchemy+") for driver in ("psycopg", "psycopg2", "asyncpg")],
 )
 async def test_failed_statement_is_no_refusal_if_it_may_have_missed_a_write(
     cluster, ledger, client, subtests

@@ -8,13 +8,14 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
+from contextlib import suppress
 
 import django
 import uvicorn
 from django.conf import settings
 from django.core.asgi import get_asgi_application
 from django.core.wsgi import get_wsgi_application
-from django.db import connection, transaction
+from django.db import IntegrityError, connection, transaction
 from django.http import Http404, HttpRequest, HttpResponse
 from django.urls import path
 from psycopg.conninfo import conninfo_to_dict
@@ -98,8 +99,9 @@ def read_orm(request: HttpRequest) -> HttpResponse:
 
 @transaction.atomic
 def refuse_orm(request: HttpRequest) -> HttpResponse:
-    if "read" in request.GET:
-        connection.cursor().execute("SELECT * FROM account")
+    with suppress(IntegrityError), transaction.atomic():
+        for statement in request.GET.getlist("sql"):
+            connection.cursor().execute(statement)
     connection.cursor().execute("INSERT INTO account VALUES ('carol', 1)")
     raise Http404
 
