@@ -18,11 +18,12 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 
-from syncpoint import ConfigurationError, Coordinator, OutcomeUnknown, TransactionAborted
+from syncpoint import ConfigurationError, Coordinator, OutcomeUnknown, Sagas, TransactionAborted
 from syncpoint.http import Services, WSGITransactionMiddleware
 from syncpoint.kafka import Kafka
 from syncpoint.participants.http.messages import CALL_HEADER, VOTES_HEADER
 from syncpoint.participants.kafka.outbox.table import ORDERED_DEFINITION
+from syncpoint.participants.postgres.sql import saga_outbox_table
 from syncpoint.postgres import PostgreSQL
 from syncpoint.testing import crash_at
 from tests.support.participants.http.lossy_proxy import lossy_proxy
@@ -327,6 +328,29 @@ async def test_refusal_discards_its_records(log, database):
     events = Kafka("events", UNREACHABLE_BROKER, mode="outbox", outbox="ledger")
     await send_refused_and_accepted(log, database, events, "orders")
     assert query(database, "SELECT value FROM syncpoint_outbox") == [(b"accepted",)]
+
+
+async def test_refusal_discards_its_enqueued_saga(log, database, second_database):
+    query(second_database, saga_outbox_table.DEFINITION.create_sql)
+    payments = Payments(log, second_database)
+    sagas = Sagas(payments.coordinator, service="payments", run=False)
+
+    @sagas.saga
+    async def ship() -> None: ...
+
+    @payments.app.post("/ship")
+    async def enqueue(status: int):
+        await ship.with_id(f"ship-{status}").using(await payments.ledger.connection()).enqueue()
+        return Response(status_code=status)
+
+    async with payments.coordinator, serving(payments.app) as url:
+        shop = Shop(log, (database, second_database), payments, url, refusals=[409])
+        async with shop.coordinator, shop.client, shop.coordinator.transaction():
+            assert (await shop.client.post("/ship?status=409")).status_code == 409
+            await shop.client.post("/ship?status=200")
+        await shop.settled()
+    [(row,)] = query(second_database, f"SELECT each::text FROM {saga_outbox_table.TABLE} AS each")
+    assert "ship-200" in row
 
 
 async def test_delegated_commit_leaves_out_refused_records(log, database, broker, topic):
