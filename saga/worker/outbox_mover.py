@@ -41,7 +41,12 @@ from .tasks import WorkerTasks
 
 MAX_ROWS_PER_SAGA = 100
 RETRIES_PER_SWEEP = 20
-"""The held rows that are retried per sweep interval. It is small, so that new rows do not wait."""
+"""The held rows that are retried per sweep interval, so that new rows do not wait for them.
+
+While retries succeed, each round retries a whole batch.
+"""
+EMPTY_POLL_PAUSES = 10
+"""The pause after a poll without rows, in its durations. It may have read others' backlog."""
 TABLE_SEARCH_SWEEPS = 5
 """Sweep intervals between two searches for a table that does not exist."""
 LISTEN_INTERVAL = 10.0
@@ -109,7 +114,7 @@ class OutboxMover:
     async def move_all(self) -> None:
         """Move or hold all new rows now. Raises `TransactionError` if a server fails."""
         for table in self._tables:
-            if table.outbox.has_table or await table.outbox.find_table():
+            if await table.find():
                 while rows := await table.read_due(retries=0):
                     await table.move(rows)
 
@@ -131,6 +136,7 @@ class _TableMover:
         self._registry = registry
         self._writer = writer
         self._skipped_until: dict[str, float] = {}
+        self._is_known_missing = False
 
     def _build_filter(self) -> RowFilter:
         skipped = [sender for sender, until in self._skipped_until.items() if self._clock() < until]
@@ -140,21 +146,32 @@ class _TableMover:
     async def read_due(self, retries: int) -> Sequence[SagaOutboxRow]:
         return await self.outbox.read_due(self._build_filter(), MAX_BATCH, retries)
 
+    async def find(self) -> bool:
+        """Return whether the table exists. An outage is no error if it was last found missing."""
+        if self.outbox.has_table:
+            return True
+        try:
+            self._is_known_missing = not await self.outbox.find_table()
+        except TransactionError:
+            if not self._is_known_missing:
+                raise
+        return self.outbox.has_table
+
     async def move_saga(self, saga_id: str) -> bool:
-        if not (self.outbox.has_table or await self.outbox.find_table()):
+        if not await self.find():
             return False
         ids = {saga_id, f"{saga_id}@{self._registry.services.name}", saga_id.rpartition("@")[0]}
         has_moved = False
         while rows := await self.outbox.read_sagas(self._build_filter(), ids, MAX_ROWS_PER_SAGA):
             last_read = _find_last_read(rows)
             moved = await self._write_and_settle(rows, last_read)
-            has_moved |= moved
+            has_moved |= bool(moved)
             if not (moved and last_read):
                 break
         return has_moved
 
-    async def move(self, rows: Sequence[SagaOutboxRow]) -> bool:
-        """Move a batch with the held rows of its sagas, and return whether any row was moved."""
+    async def move(self, rows: Sequence[SagaOutboxRow]) -> Sequence[SagaOutboxRow]:
+        """Move a batch with the held rows of its sagas, and return the rows that were moved."""
         ids = {saga for row in rows for saga in (*list_saga_ids(row), row.saga.rpartition("@")[0])}
         held = await self.outbox.read_sagas(
             self._build_filter(), ids, MAX_ROWS_PER_SAGA, held_only=True
@@ -164,7 +181,7 @@ class _TableMover:
 
     async def _write_and_settle(
         self, rows: Sequence[SagaOutboxRow], last_read: dict[str, int]
-    ) -> bool:
+    ) -> Sequence[SagaOutboxRow]:
         failpoint.reach("saga-outbox.read", self)
         result = await self._writer.write(rows, last_read)
         failpoint.reach("saga-outbox.written", self)
@@ -176,7 +193,7 @@ class _TableMover:
                 _report_hold(self.outbox.name, hold)
         if result.error is not None:
             raise result.error
-        return bool(result.moved)
+        return result.moved
 
 
 class _OutboxJob:
@@ -199,6 +216,7 @@ class _OutboxJob:
         self._worked_at = -inf
         self._retried_at = -inf
         self._has_more = False
+        self._do_retries_succeed = False
         self._poll_seconds = 0.0
         self._seen: set[int] = set()
         self._listening: asyncio.Task[None] | None = None
@@ -222,23 +240,32 @@ class _OutboxJob:
         is_continued, self._has_more = self._has_more, False
         if not self._outbox.has_table:
             with suppress(TransactionError):  # sweeps report an outage
-                self._has_more = await self._outbox.find_table()
+                self._has_more = await self._table.find()
             return RoundResult.IDLE
         began = self._engine.loop.time()
-        is_retry_due = began >= self._retried_at + self._engine.settings.sweep_interval
-        if is_retry_due:
-            self._retried_at = began
-        rows = await self._table.read_due(RETRIES_PER_SWEEP if is_retry_due else 0)
+        rows = await self._table.read_due(self._count_retries(began))
         self._poll_seconds = self._engine.loop.time() - began
         seen, self._seen = self._seen, {row.id for row in rows}
         is_left = is_continued or not seen.isdisjoint(self._seen)
         if not rows or not (is_left or self._engine.duties.leads(self._duty)):
             return RoundResult.IDLE
-        has_moved = await self._table.move(rows)
-        self._has_more = sum(not row.problem for row in rows) >= MAX_BATCH
-        if has_moved or not all(row.problem for row in rows):
+        moved = await self._table.move(rows)
+        new = sum(not row.problem for row in rows)
+        self._do_retries_succeed = 2 * sum(bool(row.problem) for row in moved) > len(rows) - new
+        self._has_more = new >= MAX_BATCH or self._do_retries_succeed
+        if moved or new:
             self._worked_at = self._engine.loop.time()
-        return RoundResult.PROGRESS if has_moved else RoundResult.IDLE
+        return RoundResult.PROGRESS if moved else RoundResult.IDLE
+
+    def _count_retries(self, now: float) -> int:
+        """Return how many held rows this round may retry."""
+        if self._do_retries_succeed:
+            self._do_retries_succeed = False
+            return MAX_BATCH
+        if now < self._retried_at + self._engine.settings.sweep_interval:
+            return 0
+        self._retried_at = now
+        return RETRIES_PER_SWEEP
 
     def _choose_pause(self) -> Pause:
         interval = self._engine.settings.sweep_interval
@@ -250,7 +277,8 @@ class _OutboxJob:
             return Pause(TABLE_SEARCH_SWEEPS * interval)
         idle_seconds = self._engine.loop.time() - self._worked_at
         delay = choose_poll_delay(idle_seconds, interval, is_first=True) if is_first else interval
-        return Pause(max(delay, self._poll_seconds), MIN_POLL_INTERVAL)
+        rest = 0.0 if self._seen else min(EMPTY_POLL_PAUSES * self._poll_seconds, interval)
+        return Pause(max(delay, rest, self._poll_seconds), MIN_POLL_INTERVAL)
 
     def _set_listening(self, is_listening: bool) -> None:
         if is_listening and self._listening is None:

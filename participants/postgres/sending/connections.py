@@ -6,7 +6,6 @@ for a pooler apply. Values are parameters, which keeps them out of traces and qu
 
 from __future__ import annotations
 
-import gc
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
@@ -74,10 +73,6 @@ class CallerConnection(ABC):
         """Return the only row of a query that only a process's first calls need."""
         row: Sequence[Any] = (await self.fetch(query))[0]
         return row
-
-    def is_two_phase(self) -> bool:
-        """Return True if the application will prepare the transaction through its driver or ORM."""
-        return False
 
     def wake_reader(self, signal: CommitSignal) -> None:
         """Send the signal after the commit, or now if the object has no hook for that."""
@@ -199,9 +194,6 @@ class _LibpqCaller(CallerConnection):
         if connection.info.transaction_status == TransactionStatus.IDLE:
             raise self._autocommit_error("is in autocommit mode", self._fix)
 
-    def is_two_phase(self) -> bool:
-        return getattr(self._given, "_tpc", None) is not None  # psycopg has no public attribute
-
     async def _wait_for_results(self) -> None:
         """Wait for earlier statements, during which libpq does not report the transaction."""
         with self._given.cursor() as cursor:
@@ -212,12 +204,6 @@ class Psycopg2Caller(_LibpqCaller):
     """A connection of psycopg2."""
 
     _fix = "set connection.autocommit = False, and commit after the rows and the {words.item}"
-
-    def is_two_phase(self) -> bool:
-        from psycopg2.extensions import Xid
-
-        # No attribute has the argument of `tpc_begin`.
-        return any(isinstance(each, Xid) for each in gc.get_referents(unwrap_proxy(self._given)))
 
     async def fetch(self, query: str) -> Any:
         from psycopg2 import extensions

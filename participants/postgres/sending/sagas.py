@@ -73,8 +73,7 @@ class PostgresSagaSender:
         now = monotonic()
         is_first = now >= self._stored_at + QUIET_SECONDS
         self._stored_at = now
-        notifies = is_first and active_transaction() is None and not caller.is_two_phase()
-        await self._writer.insert(caller, [build_insert(row, notifies=notifies)])
+        await self._writer.insert(caller, [build_insert(row, notifies=is_first)])
 
     def run_blocking(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
         """See `SagaOutboxSender.run_blocking`."""

@@ -8,7 +8,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Connection, Engine, TwoPhaseTransaction, event, table
+from sqlalchemy import Connection, Engine, event, table
 from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
@@ -97,9 +97,6 @@ class SQLAlchemyCaller(CallerConnection):
         if result.rowcount and self._guard is None:
             track_record(self._outbox, self._target, connection)
         return result.rowcount
-
-    def is_two_phase(self) -> bool:
-        return isinstance(self._connection.get_transaction(), TwoPhaseTransaction)
 
     def wake_reader(self, signal: CommitSignal) -> None:
         transaction = self._target.get_transaction()

@@ -2,11 +2,15 @@
 
 `retry_at` is `-infinity` in a new row, and `infinity` in one that is held finally. One index thus
 gives the new rows in order, and the held ones by their time, and neither kind slows the other.
+
+A deferred trigger acts at the end of a sender's transaction. It makes the commit durable before a
+worker can see the row, and wakes an idle worker if the row has `notifies`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from functools import lru_cache
 from typing import Any
 
 from syncpoint.coordinator.saga_outbox import Hold, RowFilter, RowKind, SagaOutboxRow
@@ -16,6 +20,28 @@ from syncpoint.coordinator.stores.postgresql.quoting import ascii_text
 
 TABLE = "syncpoint_saga_outbox"
 CHANNEL = TABLE
+
+_TRIGGER = f"{TABLE}_commit"
+_IS_ASYNCHRONOUS = "current_setting('synchronous_commit') NOT IN ('on', 'remote_apply')"
+
+# PostgreSQL cannot prepare a transaction that has notified, and only its last statement shows how
+# it ends. Notifying commits wait for each other, so the lock lets one of them speak for the rest.
+_CREATE_TRIGGER = f"""\
+CREATE OR REPLACE FUNCTION {_TRIGGER}() RETURNS trigger LANGUAGE plpgsql AS $commit$
+BEGIN
+    IF {_IS_ASYNCHRONOUS} THEN
+        PERFORM set_config('synchronous_commit', 'on', true);
+    END IF;
+    IF NEW.notifies AND current_query() ~* '^(commit|end)' THEN
+        PERFORM pg_notify('{CHANNEL}', '') WHERE pg_try_advisory_xact_lock(TG_RELID::int, 0);
+    END IF;
+    RETURN NULL;
+END $commit$;
+DROP TRIGGER IF EXISTS {_TRIGGER} ON {TABLE};
+CREATE CONSTRAINT TRIGGER {_TRIGGER} AFTER INSERT ON {TABLE}
+    INITIALLY DEFERRED FOR EACH ROW
+    WHEN (NEW.notifies OR {_IS_ASYNCHRONOUS})
+    EXECUTE FUNCTION {_TRIGGER}()"""
 
 CREATE = f"""\
 CREATE TABLE IF NOT EXISTS {TABLE} (
@@ -28,17 +54,20 @@ CREATE TABLE IF NOT EXISTS {TABLE} (
     name text NOT NULL,
     payload bytea NOT NULL,
     start_ms bigint NOT NULL DEFAULT 0,
+    notifies boolean NOT NULL DEFAULT false,
     created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
     problem text,
     retry_at timestamptz NOT NULL DEFAULT '-infinity',
     PRIMARY KEY (saga, id)
 );
-CREATE INDEX IF NOT EXISTS {TABLE}_due ON {TABLE} (cluster, retry_at, id)"""
+CREATE INDEX IF NOT EXISTS {TABLE}_due ON {TABLE} (cluster, retry_at, id);
+{_CREATE_TRIGGER}"""
 
 DEFINITION = TableGroup(CREATE, (Grant(READ_WRITE, TABLE),))
 """Senders need INSERT; workers need the rest."""
 
-FIND = f"SELECT 1 WHERE to_regclass('{TABLE}') IS NOT NULL"
+FIND = f"SELECT 1 WHERE has_table_privilege(to_regclass('{TABLE}')::oid, '{READ_WRITE}')"
+"""A table on which the role has none of these privileges is another application's."""
 
 MAX_BATCH_BYTES = 16 * 1024 * 1024
 
@@ -58,20 +87,16 @@ _COLUMNS = ", ".join(
 _AGE = "(extract(epoch FROM now()) - extract(epoch FROM created_at))"
 _NEXT_RETRY = f"now() + make_interval(secs => least(greatest({_AGE} / 4, 1), 60))"
 
-_INSERT = (
-    f"INSERT INTO {TABLE} (cluster, service, kind, target_service, name, saga, payload, start_ms)"
-)
-_NOTIFY = f" FROM pg_notify('{CHANNEL}', '')"
+_INSERTED = "cluster, service, kind, target_service, name, saga, payload"
 
 
 def build_insert(row: SagaOutboxRow, *, notifies: bool) -> tuple[str, list[Any]]:
     """Return the statement and parameters that insert a row. A WHERE clause can be appended.
 
-    With `notifies`, the commit wakes an idle worker. PostgreSQL cannot prepare such a transaction,
-    and commits them one at a time, so only the first row after a quiet time should notify.
+    A notification wakes every listening backend, so only the first row after a quiet time should.
     """
     # Constants are cheaper, but each set of them needs its own prepared statement.
-    constants = [row.cluster, row.service, str(row.kind)]
+    constants: tuple[str, ...] = row.cluster, row.service, row.kind
     parameters: list[Any] = [row.saga, row.payload]
     if row.kind == RowKind.START:  # the program's definitions limit these names
         constants += (row.target_service, row.name)
@@ -79,10 +104,16 @@ def build_insert(row: SagaOutboxRow, *, notifies: bool) -> tuple[str, list[Any]]
         parameters = [row.target_service, row.name, *parameters]
     if row.start_ms:
         parameters.append(row.start_ms)
-    selected = [*map(ascii_text, constants), *["%s"] * len(parameters)]
-    if not row.start_ms:
-        selected.append("0")
-    return f"{_INSERT} SELECT {', '.join(selected)}{_NOTIFY if notifies else ''}", parameters
+    return _format_insert(constants, len(parameters), bool(row.start_ms), notifies), parameters
+
+
+@lru_cache(maxsize=1024)
+def _format_insert(
+    constants: tuple[str, ...], parameters: int, has_start: bool, notifies: bool
+) -> str:
+    columns = _INSERTED + (", start_ms" if has_start else "") + (", notifies" if notifies else "")
+    values = [*(ascii_text(str(each)) for each in constants), *["%s"] * parameters]
+    return f"INSERT INTO {TABLE} ({columns}) SELECT {', '.join(values + ['true'] * notifies)}"
 
 
 def read_due_sql(rows: RowFilter, limit: int, retries: int) -> str:

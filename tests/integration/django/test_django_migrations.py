@@ -16,7 +16,7 @@ from tests.support.coordinator.restricted_role import list_tables
 from tests.support.django_app_project import CLOSED_DATABASE, AppProject, describe_database
 from tests.support.servers.postgres import new_database, query
 
-DEFINITIONS = {"0001_initial": "36a5e9e1e873ccf3"}
+DEFINITIONS = {"0001_initial": "9df666a9a4d9c3e9"}
 """Each migration, with the digest of the tables' definitions at its release."""
 
 SAGA_OUTBOX = "public.syncpoint_saga_outbox"

@@ -326,7 +326,7 @@ def test_discarded_saga_is_logged_if_close_cannot_raise(url, caplog):
     assert "a saga or event was discarded" in caplog.text
 
 
-def test_first_row_notifies_unless_application_prepares(url):
+def test_application_can_prepare_its_transaction(url):
     def enqueue(connection, saga_id):
         Shop(PostgreSQL("ledger", url)).pay.with_id(saga_id).using(connection).enqueue("chair")
 
@@ -339,9 +339,39 @@ def test_first_row_notifies_unless_application_prepares(url):
     engine = create_engine(sqlalchemy_url(url, "psycopg2"), poolclass=NullPool)
     with Session(engine, twophase=True) as session, session.begin():
         enqueue(session, "session")
-    with psycopg.connect(url, autocommit=True) as listener:
+    for checks in ("DEFERRED", "IMMEDIATE"):
+        with psycopg.connect(url) as connection:
+            connection.execute(f"SET CONSTRAINTS ALL {checks}")
+            enqueue(connection, checks)
+            connection.execute("PREPARE TRANSACTION 'by hand'")
+        query(url, "COMMIT PREPARED 'by hand'")
+    assert list_rows(url) == ["psycopg", "psycopg2", "session", "DEFERRED", "IMMEDIATE"]
+
+
+@pytest.mark.parametrize("kind", SAMPLE)
+async def test_first_row_notifies_unless_another_commit_does(url, kind):
+    async def enqueue(saga_id):
+        async with open_caller(kind, url) as caller, caller.transaction():
+            pay = Shop(caller.database).pay.with_id(saga_id)
+            await resolve(pay.using(caller.connection).enqueue("chair"))
+
+    with psycopg.connect(url, autocommit=True) as listener, psycopg.connect(url) as committing:
         listener.execute(f"LISTEN {CHANNEL}")
-        with closing(psycopg2.connect(url)) as connection, connection:
-            enqueue(connection, "plain")
-        assert len(list(listener.notifies(timeout=PATIENCE, stop_after=1))) == 1
-    assert list_rows(url) == ["psycopg", "psycopg2", "session", "plain"]
+        committing.execute(f"SELECT pg_advisory_xact_lock('{TABLE}'::regclass::int, 0)")
+        await enqueue("silent")
+        committing.execute(f"NOTIFY {CHANNEL}, 'other'")
+        committing.commit()
+        await enqueue("notifying")
+        received = listener.notifies(timeout=PATIENCE, stop_after=2)
+        assert [each.payload for each in received] == ["other", ""]
+
+
+def test_row_is_durable_before_a_worker_can_see_it(url):
+    pay = Shop(PostgreSQL("ledger", url)).pay
+    with psycopg.connect(url, options="-c synchronous_commit=off") as connection:
+        for _ in range(5):
+            pay.using(connection).enqueue("chair")
+            (written,) = connection.execute("SELECT pg_current_wal_insert_lsn()").fetchone()
+            connection.commit()
+            state = "SELECT pg_current_wal_flush_lsn() > %s, current_setting('synchronous_commit')"
+            assert connection.execute(state, [written]).fetchone() == (True, "off")

@@ -14,8 +14,9 @@ from urllib.parse import urlsplit
 import psycopg
 import pytest
 from msgspec.structs import replace
+from psycopg.conninfo import make_conninfo
 
-from syncpoint import Coordinator, NoSuchSaga, Sagas
+from syncpoint import Coordinator, NoSuchSaga, Sagas, TransactionError
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.members.jobs import Pause
 from syncpoint.coordinator.runtime import failpoint
@@ -33,13 +34,14 @@ from syncpoint.schema import schema_statements
 from syncpoint.testing import FAST_SETTINGS
 from tests.support.marks import long_except
 from tests.support.proxy import Fault, Proxy
-from tests.support.servers import postgres
+from tests.support.servers import paxos, postgres
 from tests.support.servers.etcd import new_prefix
 from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import query
 from tests.support.waiting import PATIENCE, until
 
 PLAIN = Payloads()
+LOGS = "sqlite", "postgresql", "etcd", "paxos", "consul", "zookeeper"
 tenant: ContextVar[str] = ContextVar("mover_tenant", default="")
 
 
@@ -187,12 +189,14 @@ async def purge(service):
     assert await journal.forget_sagas(100, ended_before_ms=2**60, keep=build_tombstone)
 
 
-@pytest.mark.parametrize("kind", long_except(["sqlite", "postgresql", "etcd"], "postgresql"))
+@pytest.mark.parametrize("kind", long_except(LOGS, "postgresql"))
 async def test_workers_move_each_committed_row_once(url, log, kind, request):
     if kind == "postgresql":
         log = postgres.new_log(request.getfixturevalue("postgres_server"))
-    elif kind == "etcd":
-        log = request.getfixturevalue("etcd").url(new_prefix())
+    elif kind == "paxos":
+        log = paxos.new_log(request.getfixturevalue(kind))
+    elif kind != "sqlite":
+        log = request.getfixturevalue(kind).url(new_prefix())
     rows = [start(None, number) for number in range(20)]
     async with Service(log, url) as one, Service(log, url) as other:
         with psycopg.connect(url) as connection:
@@ -342,6 +346,41 @@ async def test_undecodable_event_keeps_its_place_until_a_worker_has_the_key(url,
     assert read_rows(url) == [("list", outbox_writer.UNDECODED), ("list", outbox_writer.BEHIND)]
     async with Service(log, url, codec=codec) as worker:
         assert await worker.result("list") == [1, 2]
+
+
+async def test_backlog_of_held_rows_is_moved_without_pauses_once_it_can_be(url, log, monkeypatch):
+    commit(url, *(start(f"held-{n}", at_ms=2**42) for n in range(5 * MAX_BATCH // 2)))
+    query(url, f"UPDATE {TABLE} SET problem = '{outbox_writer.UNDECODED}', retry_at = now()")
+    monkeypatch.setattr(outbox_mover, "RETRIES_PER_SWEEP", 1)
+    batches, move = [], outbox_mover._TableMover.move
+    monkeypatch.setattr(
+        outbox_mover._TableMover, "move", lambda *each: batches.append(0) or move(*each)
+    )
+    async with Service(log, url):
+        await until(lambda: len(batches) > 4 or not read_rows(url))
+    assert len(batches) == 4
+
+
+async def test_polls_rest_after_reading_past_the_backlog_of_another_service(url, log, monkeypatch):
+    query(
+        url,
+        f"INSERT INTO {TABLE} (cluster, service, target_service, saga, kind, name, payload) "
+        "SELECT 'main', 'stock', 'stock', n, 'event', 'item', '' FROM generate_series(1, 30000) n",
+    )
+    pauses, choose = [], outbox_mover._OutboxJob._choose_pause
+
+    def note_pause(job):
+        pause = choose(job)
+        if job._poll_seconds and not job._seen:
+            pauses.append((pause, min(5 * job._poll_seconds, FAST_SETTINGS.sweep_interval)))
+        return pause
+
+    monkeypatch.setattr(outbox_mover._OutboxJob, "_choose_pause", note_pause)
+    commit(url, start("own", 1))
+    async with Service(log, url) as worker:
+        assert await worker.result("own") == 1
+        await until(lambda: len(pauses) >= 3)
+    assert all(pause.seconds >= least for pause, least in pauses)
 
 
 async def test_reads_do_not_grow_with_held_rows_or_the_backlog(url, log):
@@ -501,6 +540,33 @@ async def test_missing_table_is_silent_and_noticed_later(url, log, postgres_serv
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
+@pytest.mark.parametrize("has_table", [False, True])
+async def test_outage_fails_a_lookup_only_if_the_saga_may_be_waiting(url, log, has_table):
+    if not has_table:
+        query(url, f"DROP TABLE {TABLE}")
+    async with Service(log, url, run=False) as client:
+        with pytest.raises(NoSuchSaga):
+            await client.sagas.handle("unknown").status()
+        name, admin = urlsplit(url).path[1:], make_conninfo(url, dbname="postgres")
+        query(admin, f'ALTER DATABASE "{name}" ALLOW_CONNECTIONS false')
+        try:
+            sessions = f"pg_stat_activity WHERE datname = '{name}'"
+            query(admin, f"SELECT pg_terminate_backend(pid, 10000) FROM {sessions}")
+            with pytest.raises(TransactionError) as caught:
+                await client.sagas.handle("unknown").status()
+        finally:
+            query(admin, f'ALTER DATABASE "{name}" ALLOW_CONNECTIONS true')
+    assert isinstance(caught.value, NoSuchSaga) != has_table
+
+
+async def test_table_without_any_privilege_counts_as_missing(url, log, caplog):
+    async with Service(log, make_conninfo(url, options="-crole=pg_monitor")) as worker:
+        with pytest.raises(NoSuchSaga):
+            await worker.sagas.handle("unknown").status()
+        assert await worker.job(1) == 1
+    assert not count_records(caplog, "saga outbox")
+
+
 async def test_commit_wakes_a_worker_that_has_moved_a_row(url, log, monkeypatch):
     is_listening, pauses, receive = asyncio.Event(), [], ScriptRunner.receive
     monkeypatch.setattr(ScriptRunner, "receive", lambda *each: is_listening.set() or receive(*each))
@@ -518,9 +584,8 @@ async def test_polls_suffice_behind_pgbouncer(url, log):
         (pooled,) = pooler.urls
         async with Service(log, pooled) as worker:
             for number in range(2):
-                await asyncio.to_thread(
-                    commit, pooled, start(f"job-{number}", number), notifies=True
-                )
+                async with await psycopg.AsyncConnection.connect(pooled) as connection:
+                    await worker.job.with_id(f"job-{number}").using(connection).enqueue(number)
                 assert await worker.result(f"job-{number}") == number
             state = "SELECT count(*), current_setting('enable_sort') FROM pg_listening_channels()"
             assert await asyncio.to_thread(query, pooled, state) == [(0, "on")]
