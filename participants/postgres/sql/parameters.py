@@ -7,6 +7,7 @@ encoding or on any setting for string constants, and a driver needs to handle on
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 
 from syncpoint.coordinator.stores.postgresql.quoting import (
     bytea_to_text,
@@ -16,6 +17,7 @@ from syncpoint.coordinator.stores.postgresql.quoting import (
 
 Parameter = bytes | str | int | list[str] | list[bytes | None] | None
 """A list becomes a `text[]` if it contains a string, and otherwise a `bytea[]`."""
+_SCALARS: frozenset[type] = frozenset((bytes, str, int))
 
 
 def bind_parameters(
@@ -26,6 +28,21 @@ def bind_parameters(
     Args:
         placeholder: The driver's notation, in which `{}` stands for the parameter's number.
     """
+    kinds = tuple(map(type, parameters))
+    if _SCALARS.issuperset(kinds):  # the usual case, whose statement does not depend on the values
+        scalars = [each if isinstance(each, bytes) else str(each).encode() for each in parameters]
+        return _rewrite_for_scalars(statement, kinds, placeholder), scalars
+    return _bind(statement, parameters, placeholder)
+
+
+@lru_cache(maxsize=256)
+def _rewrite_for_scalars(statement: str, kinds: tuple[type, ...], placeholder: str) -> str:
+    return _bind(statement, [kind() for kind in kinds], placeholder)[0]
+
+
+def _bind(
+    statement: str, parameters: Sequence[Parameter], placeholder: str
+) -> tuple[str, list[bytes]]:
     values: list[bytes] = []
 
     def bind(value: bytes) -> str:
