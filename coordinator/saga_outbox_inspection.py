@@ -58,6 +58,9 @@ class SagaOutboxInspector(Protocol):
     ) -> Sequence[WaitingSagaRow]:
         """Return up to `limit` rows with these saga ids, the held ones first."""
 
+    async def find_other_cluster(self, cluster: str, seconds: float) -> str | None:
+        """Return another cluster with a new row that is older than `seconds`, if there is one."""
+
     async def delete(self, saga: str, ids: Collection[int]) -> int:
         """Delete these rows of a saga, and return how many still existed."""
 

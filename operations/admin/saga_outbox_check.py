@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator, Sequence
 
 from syncpoint.coordinator.coordinator import Coordinator
+from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.saga_outbox_inspection import WaitingSagaRow
 from syncpoint.coordinator.time_format import format_age, pluralize
 from syncpoint.saga.worker.extension import list_runtimes
 
-from .saga_outbox import MAX_ROWS, advise, read_waiting
+from .saga_outbox import MAX_ROWS, READ_TIMEOUT, advise, list_inspectors, read_waiting
 
 _SUBJECT = "saga outbox"
 _NO_TABLE = Finding(
@@ -36,8 +38,29 @@ async def check_saga_outboxes(coordinator: Coordinator) -> dict[str, list[Findin
         elif name in contents.problems:
             message = f"its rows cannot be counted: {contents.problems[name]}"
             found.append(Finding(_SUBJECT, Level.NOTE, message))
+        else:
+            found += await _check_other_clusters(coordinator, name)
         findings[name] = found or [Finding(_SUBJECT, Level.OK, "no row is held or overdue")]
     return findings
+
+
+async def _check_other_clusters(coordinator: Coordinator, database: str) -> list[Finding]:
+    """Report the rows that a renamed cluster has left, which no other view shows."""
+    outbox = list_inspectors(coordinator)[database]
+    try:
+        async with asyncio.timeout(READ_TIMEOUT):
+            overdue_after = coordinator.settings.overdue_after
+            other = await outbox.find_other_cluster(coordinator.cluster, overdue_after)
+    except (TransactionError, TimeoutError):
+        return [Finding(_SUBJECT, Level.NOTE, "the rows of other clusters cannot be read")]
+    if other is None:
+        return []
+    message = f"rows of the cluster {other!r} are overdue, and only its workers move them"
+    fix = (
+        f"if {coordinator.cluster!r} is its new name, set the column `cluster` of those rows in "
+        "syncpoint_saga_outbox to that"
+    )
+    return [Finding(_SUBJECT, Level.NOTE, message, fix)]
 
 
 def _report_privileges(missing: Sequence[str]) -> Finding:

@@ -127,6 +127,13 @@ def _find_mistakes(given: object) -> Iterator[_SettingError]:
         if (value := given.get(key)) is not None and not isinstance(value, types):
             problem = f"it is of type {type(value).__name__}: give {expected}"
             yield _SettingError(_WRONG_TYPE, (key,), problem)
+    sagas = given.get("sagas")
+    if isinstance(sagas, Mapping) and sagas.get("formerly") and given.get("cluster") is None:
+        problem = (
+            "it is missing, and its default has changed with the service's name, so no worker "
+            "would move the earlier rows of the saga outbox: give the cluster's former name"
+        )
+        yield _SettingError(_MISSING, ("cluster",), problem)
 
 
 def _find_unknown_keys(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from contextlib import closing
+from typing import Any
 
 import msgspec
 
@@ -51,7 +52,7 @@ class PostgresSagaOutboxInspector:
         rows = f"{_ROWS} WHERE cluster = {ascii_text(cluster)}"
         due = f"AND {_IS_DUE}" if due_only else ""
         first = f"ORDER BY retry_at, id LIMIT {limit}"
-        return await self._fetch(
+        return await self._fetch_rows(
             f"({rows} AND retry_at > '-infinity' {first}) UNION ALL "
             f"({rows} AND retry_at = '-infinity' {due} {first})"
         )
@@ -60,10 +61,18 @@ class PostgresSagaOutboxInspector:
         self, cluster: str, sagas: Collection[str], limit: int
     ) -> Sequence[WaitingSagaRow]:
         ids = ", ".join(ascii_text(saga) for saga in sagas if "\0" not in saga) or "NULL"
-        return await self._fetch(
+        return await self._fetch_rows(
             f"{_ROWS} WHERE cluster = {ascii_text(cluster)} AND saga IN ({ids}) "
             f"ORDER BY problem IS NULL, id LIMIT {limit}"
         )
+
+    async def find_other_cluster(self, cluster: str, seconds: float) -> str | None:
+        name = ascii_text(cluster)
+        rows = await self._fetch(
+            f"SELECT cluster FROM {TABLE} WHERE (cluster < {name} OR cluster > {name}) AND "
+            f"problem IS NULL AND created_at < now() - make_interval(secs => {seconds:f}) LIMIT 1"
+        )
+        return rows[0]["cluster"] if rows else None
 
     async def delete(self, saga: str, ids: Collection[int]) -> int:
         reply = await self._execute(
@@ -72,14 +81,16 @@ class PostgresSagaOutboxInspector:
         )
         return int(reply.tag.removeprefix("DELETE "))
 
-    async def _fetch(self, query: str) -> list[WaitingSagaRow]:
+    async def _fetch_rows(self, query: str) -> list[WaitingSagaRow]:
+        return [WaitingSagaRow(self._name, **row) for row in await self._fetch(query)]
+
+    async def _fetch(self, query: str) -> list[dict[str, Any]]:
         # Hexadecimal digits do not depend on the session's client encoding.
         reply = await self._execute(
             "SELECT encode(convert_to(coalesce(json_agg(found), '[]')::text, 'UTF8'), 'hex') "
             f"FROM ({query}) AS found"
         )
-        rows = msgspec.json.decode(bytes.fromhex(reply.rows[0][0] or ""))
-        return [WaitingSagaRow(self._name, **row) for row in rows]
+        return msgspec.json.decode(bytes.fromhex(reply.rows[0][0] or ""), type=list[dict[str, Any]])
 
     async def _execute(self, sql: str) -> PostgresReply:
         statement = f"SET LOCAL statement_timeout = {STATEMENT_TIMEOUT_MS}; {sql}".encode()

@@ -62,6 +62,7 @@ MISTAKES = [
     ({"settings": {"timout": 5}}, "E002", "['timout']", "did you mean 'timeout'?"),
     ({"settings": {"timeout": "5"}}, "E006", "['settings']", "timeout"),
     ({"sagas": {"run": "0"}}, "E003", "['run']", "True or False"),
+    ({"sagas": {"formerly": ["store"]}}, "E001", "['cluster']", "the cluster's former name"),
     ({"payload_codec": "orders.codec"}, "E005", "['payload_codec']", "codec"),
 ]
 

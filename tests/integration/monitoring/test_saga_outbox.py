@@ -208,7 +208,10 @@ async def test_check_reports_rows_privileges_and_the_missing_table(shop):
         return [(x.level, x.message) for x in result.findings if x.subject == "saga outbox"]
 
     assert await check() == [(Level.OK, "no row is held or overdue")]
-    shop.enqueue("pay-1")
+    shop.enqueue("pay-1", cluster="store")
+    ((level, message),) = await check()
+    assert level is Level.NOTE and "rows of the cluster 'store' are overdue" in message
+    query(shop.url, f"UPDATE {TABLE} SET cluster = 'shop'")
     shop.send("pay-2")
     shop.hold("event")
     overdue, held = await check()

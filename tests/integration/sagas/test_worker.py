@@ -208,4 +208,5 @@ def test_worker_rejects_port_in_use(service: Service) -> None:
 
 def test_worker_requires_sagas(service: Service, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["worker", "--config", str(service.config)]) == 2
-    assert "no saga is defined on this coordinator" in capsys.readouterr().err
+    error = " ".join(capsys.readouterr().err.split())
+    assert "no saga is defined on this coordinator" in error and "@sagas.remote" in error
