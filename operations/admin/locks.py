@@ -24,7 +24,7 @@ class LockView(msgspec.Struct, frozen=True):
     """A held lock. `holder` describes its holder, and `saga` and `run` are set for a saga.
 
     `seconds_left` is how long the lock outlasts a holder that stops sending heartbeats. `version`
-    changes when the lock is renewed or acquired by another holder.
+    changes with the fencing token, so with every acquisition.
     """
 
     name: str
@@ -94,7 +94,7 @@ async def _build_view(
         seconds_left=None
         if heartbeat is None
         else acquire.seconds_remaining(held, heartbeat.clock_ms),
-        version=f"{held.transaction}+{held.timeout_ms}",
+        version=held.transaction,
         waiting=[
             LockWaiterView(
                 member, _format_process(waiter_heartbeat), waiter_heartbeat.awaited_locks[name]
@@ -110,8 +110,8 @@ def _format_process(heartbeat: Heartbeat) -> str:
 
 
 async def force_release(log: Log, view: LockView) -> bool:
-    """Release a lock, aborting its holder's transactions under it; False if it has changed."""
+    """Release a lock, aborting its holder's transactions under it; False if it changed hands."""
     held = (await log.read_key(Claim(LOCKS, view.name))).attempt
-    if held is None or f"{held.transaction}+{held.timeout_ms}" != view.version:
+    if held is None or held.transaction != view.version:
         return False
     return await acquire.try_release(log, view.name, held)

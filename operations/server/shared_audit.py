@@ -33,6 +33,7 @@ from .audit import (
     decode_line,
     encode_line,
 )
+from .audit_rows import extend_page
 
 SPACE = "audit"
 CAPACITY = 10_000
@@ -186,6 +187,8 @@ def _shorten(entry: AuditEntry) -> AuditEntry:
 
 MAX_BACKLOG = CAPACITY // 2
 """Number of a file's newest lines that are copied, so that an old file cannot fill the ring."""
+MAX_EXTRA_LINES = 1_000
+"""Number of lines by which a page can grow to keep the lines of each action together."""
 LOG_TIMEOUT = 2.0
 """How long a request waits for the decision log before it continues with only the file."""
 
@@ -222,11 +225,14 @@ class ClusterAuditLog:
                 break
         return pending[::-1], by_number
 
-    def read(self, older: int | None = None, limit: int = 50) -> AuditPage:
+    def read(
+        self, older: int | None = None, limit: int = 50, whole_actions: bool = False
+    ) -> AuditPage:
         """Return the newest lines of the file and the cached ring, or those from a cursor on.
 
         A negative cursor identifies a line by its hash, so it is valid in every daemon. A positive
-        one is an offset in the file, for lines that are older than the whole ring.
+        one is an offset in the file, for lines that are older than the whole ring. With
+        `whole_actions`, the page grows until it has the announcement of each of its outcomes.
         """
         in_file = older is not None and older >= 0
         shared = [] if in_file else self.ring.entries()
@@ -241,6 +247,9 @@ class ClusterAuditLog:
         if older is not None and not in_file:
             merged = dropwhile(lambda line: _cursor(line[1]) != older, merged)
         lines = list(islice(merged, limit + 1))
+        if whole_actions:
+            lines += islice(merged, MAX_EXTRA_LINES)
+            limit = extend_page([entry for _, entry in lines[: limit + MAX_EXTRA_LINES]], limit)
         entries = tuple(entry for _, entry in lines[:limit])
         if len(lines) <= limit:
             return AuditPage(entries, None)
@@ -315,13 +324,15 @@ class DaemonAuditLog(AuditLog):
         await self.publish_changes()
         return written
 
-    async def page(self, older: int | None = None, limit: int = 50) -> AuditPage:
+    async def page(
+        self, older: int | None = None, limit: int = 50, whole_actions: bool = False
+    ) -> AuditPage:
         is_current = False
         with suppress(TransactionError, TimeoutError):
             async with asyncio.timeout(LOG_TIMEOUT), self._lock:
                 await self._cluster.ring.refresh(self._get_log())
                 is_current = True
-        page = await asyncio.to_thread(self._cluster.read, older, limit)
+        page = await asyncio.to_thread(self._cluster.read, older, limit, whole_actions)
         return msgspec.structs.replace(page, incomplete=not is_current)
 
     async def publish_changes(self, timeout: float | None = LOG_TIMEOUT) -> None:

@@ -92,9 +92,13 @@ class AttentionQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class AuditQuery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Query for up to `limit` audit entries; `older` is the cursor from the previous page."""
+    """Query for up to `limit` audit entries; `older` is the cursor from the previous page.
+
+    With `whole_actions`, a page exceeds `limit` to keep an action and its outcome together.
+    """
 
     older: int | None = None
+    whole_actions: bool = False
     limit: Annotated[int, msgspec.Meta(description=f"Clamped to 1..{MAX_AUDIT_PAGE_SIZE}.")] = 50
 
 
@@ -259,7 +263,7 @@ async def _search_for_reader(
 
 async def _audit(context: APIContext, target: str, request: AuditQuery) -> AuditPage:
     limit = min(max(request.limit, 1), MAX_AUDIT_PAGE_SIZE)
-    return await context.audit.page(request.older, limit)
+    return await context.audit.page(request.older, limit, request.whole_actions)
 
 
 QUERY_ENDPOINTS = (
@@ -389,6 +393,7 @@ QUERY_ENDPOINTS = (
         AuditQuery,
         AuditPage,
         _audit,
+        page_defaults={"limit": "100", "whole_actions": "true"},
     ),
 )
 

@@ -7,6 +7,7 @@ parts that differ.
 from __future__ import annotations
 
 import json
+import secrets
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from pathlib import Path
@@ -52,16 +53,21 @@ from ..api.dead_letter_actions import DeadLetterResult
 from ..api.endpoints import ACTION_ENDPOINTS, ActionEndpoint, APIContext
 from ..api.overview import build_overview
 from ..api.schemas import ActionResult, Overview
+from ..audit_rows import build_rows
 from ..errors import HTTPProblem
 from .branches import describe_branch
+from .buttons import label_confirmation
 from .charts import HEIGHT, WIDTH, build_charts
 from .next_steps import list_problems, recommend_action
 from .saga_chart import build_saga_chart
+from .submissions import CONFIRMATION_FIELD
 
 STATIC_DIR = Path(__file__).parent / "static"
 MAX_VALUE_LENGTH = 400
 CONTENT_DELIMITER = b"<!--content-->"
 """Precedes the content of a page, in `page.html`."""
+BACK = "back"
+"""The query parameter of a link to an action's target, which may be gone when it is followed."""
 
 
 class Dashboard:
@@ -92,6 +98,7 @@ class Dashboard:
             "labelled": apply_labels,
             "step_label": label_step,
             "outbox_row": describe_row,
+            "audit_rows": build_rows,
             "segment": lambda text: quote(text, safe=""),
         }
         self._templates.globals |= {
@@ -130,16 +137,24 @@ class Dashboard:
         """Render an action's result, or its dry-run preview with a confirmation form."""
         fields = {**form, "dry_run": "false"}
         page_path = parent_page(request)
-        back = page_path
+        back = _link_back(page_path)
         query: dict[str, str] = {}
         if done.version:
             fields["version"] = done.version
+        if done.dry_run:
+            fields[CONFIRMATION_FIELD] = secrets.token_urlsafe()
+        if isinstance(done, DeadLetterResult):
+            back = _link_back(done.page)
         if isinstance(done, BulkResult):
             query = {name: form[name] for name in form if name in endpoint.filters}
             back = f"{page_path}?{urlencode(query)}" if query else page_path
         values = {"act": endpoint, "done": done, "fields": fields, "place": page_path, "back": back}
-        name = "dead_letter_acted.html" if isinstance(done, DeadLetterResult) else "acted.html"
-        return self._render(request, name, found=done, filters=query, **values)
+        if isinstance(done, DeadLetterResult):
+            return self._render(request, "dead_letter_acted.html", found=done, **values)
+        button = label_confirmation(endpoint, request.path_params.get("target", ""), form, done)
+        return self._render(
+            request, "acted.html", found=done, filters=query, button=button, **values
+        )
 
     def render_rejection(
         self,
@@ -152,9 +167,10 @@ class Dashboard:
         back = parent_page(request)
         if endpoint.response_type is DeadLetterResult and "name" in form:
             back = get_consumer_page(form["name"])
-        values = {"act": endpoint, "problem": problem, "fields": form, "back": back}
+        values = {"act": endpoint, "problem": problem, "fields": form, "back": _link_back(back)}
         response = self._render(request, "action_rejected.html", found=None, **values)
         response.status_code = problem.status
+        response.headers.update(problem.headers)
         return response
 
     def render_opening(self, request: Request, endpoint: ActionEndpoint) -> bytes:
@@ -201,6 +217,10 @@ class Dashboard:
             **values,
         )
         return HTMLResponse(text)
+
+
+def _link_back(page: str) -> str:
+    return f"{page}{'&' if '?' in page else '?'}{BACK}"
 
 
 def list_style_sheets() -> list[str]:

@@ -324,7 +324,7 @@ def test_dashboard_leads_from_a_held_row_to_its_removal(shop, browser):
         page.locator("#discard-").get_by_label("Reason").fill("a duplicate")
         page.get_by_role("button", name="Discard from the saga outbox").click()
         expect(page.locator(".consequences")).to_contain_text("The start of pay is lost")
-        page.get_by_role("button", name="Discard a saga's rows").click()
+        page.get_by_role("button", name="Discard the rows of saga").click()
         expect(page.locator("main")).to_contain_text("Discarded 1 row")
         assert shop.list_rows() == []
         page.goto("/needs")

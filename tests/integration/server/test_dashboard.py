@@ -87,18 +87,18 @@ def test_dashboard_aborts_hung_transaction_by_keyboard(
         tab_to(page, "Abort")
         page.keyboard.press("Enter")
         expect(page.get_by_text("abort would be proposed")).to_be_visible()
-        page.wait_for_url(f"**/{transaction}")  # a deferred script replaces the history entry
+        page.wait_for_url(f"**/{transaction}?back")  # a script replaces the history entry
         assert len(stage.prepared()) == 2
         expect(page.locator(".next")).to_be_focused()  # only after it is rendered
         page.keyboard.press("Enter")  # a second Enter must not confirm the preview
         page.keyboard.press("Tab")
-        expect(page.get_by_role("button", name="Abort", exact=True)).to_be_focused()
+        expect(page.get_by_role("button", name=f"Abort transaction {transaction}")).to_be_focused()
         assert len(stage.prepared()) == 2
         page.keyboard.press("Enter")
         expect(
             page.get_by_text("abort is recorded; rolled back in accounts, ledger")
         ).to_be_visible()
-        page.wait_for_url(f"**/{transaction}")
+        page.wait_for_url(f"**/{transaction}?back")
         assert stage.prepared() == []
         for _ in range(2):  # past the expired preview to the page before it
             page.go_back()

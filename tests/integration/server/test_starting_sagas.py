@@ -197,7 +197,7 @@ def confirm(page: Page, verb: str) -> None:
     page.get_by_label("Reason").fill("the ledger is being moved")
     page.get_by_role("button", name=verb).click()
     expect(page.locator(".lead")).to_contain_text("Preview")
-    page.get_by_role("button", name=f"{verb} a schedule").click()
+    page.get_by_role("button", name=f"{verb} schedule close_books").click()
     expect(page.locator(".lead")).to_contain_text("Done")
 
 
