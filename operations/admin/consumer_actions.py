@@ -31,6 +31,7 @@ from syncpoint.participants.kafka.consumer.dead_letters import (
 )
 from syncpoint.participants.kafka.consumer.declared import DeclaredConsumer, list_declared
 from syncpoint.participants.kafka.consumer.failures import describe_failure
+from syncpoint.participants.kafka.consumer.letter_reader import DeadLetterReader
 from syncpoint.participants.kafka.consumer.positions import PositionChanged
 from syncpoint.participants.kafka.consumer.removal import GroupPositions, GroupRemoval, TopicRemoval
 from syncpoint.participants.kafka.consumer.retry_status import (
@@ -43,7 +44,13 @@ from syncpoint.participants.kafka.consumer.retry_status import (
 from syncpoint.saga.core.marks import join_names
 from syncpoint.saga.worker.extension import disable_sagas
 
+from .audited_letters import describe_letter
+
 MAX_AUDITED_IDS = 1000
+MAX_AUDITED_RECORDS = 100
+"""The first changed dead letters, which the audit log has with their origins and keys."""
+MAX_AUDITED_BYTES = 2**24
+"""The size of the records that are masked for one read of their keys."""
 RESULT_INTERVAL = 0.5
 RESULT_PATIENCE = 10.0
 """Seconds without a finished request after which a command stops waiting for the members."""
@@ -95,7 +102,11 @@ class _DeadLetterAction(GroupAction):
         self._ids = ids
         self._letters = open_dead_letters(coordinator, events, group)
         self._selection = DeadLetterSelection()
+        self._reader = DeadLetterReader(events, group)
         self._first_changed: list[int] = []
+        self._upcoming: dict[int, str] = {}
+        """The descriptions of the next dead letters, which cannot be read after their change."""
+        self._descriptions: dict[int, str] = {}
         self._changed = 0
         self._failed = 0
         self._gone = 0
@@ -107,7 +118,8 @@ class _DeadLetterAction(GroupAction):
         if missing := sorted(set(self._ids or ()).difference(found.ids)):
             return ExitCode.NOT_FOUND, describe_missing_letters(self._group, missing)
         if not found.ids:
-            return ExitCode.NOT_FOUND, f"group {self._group} has no dead letters"
+            such = "" if self._ids is None else "such "
+            return ExitCode.NOT_FOUND, f"group {self._group} has no {such}dead letters"
         return ExitCode.OK, self._describe_change()
 
     def _describe_change(self) -> str:
@@ -122,6 +134,7 @@ class _DeadLetterAction(GroupAction):
         while (finished := self._changed + self._failed + self._gone + self._superseded) < len(ids):
             progress(finished, len(ids))
             try:
+                await self._describe_upcoming(finished)
                 await self._apply_from(finished)
             except Exception as error:
                 doubt = ", whose outcome is unknown" if isinstance(error, OutcomeUnknown) else ""
@@ -134,6 +147,12 @@ class _DeadLetterAction(GroupAction):
                 f"{self._summarize()}: {_format_listing_command(self._group)} shows the errors"
             )
         return ExitCode.OK, self._summarize()
+
+    async def _describe_upcoming(self, index: int) -> None:
+        ids = self._selection.ids[index : index + MAX_AUDITED_RECORDS]
+        if self._changed < MAX_AUDITED_RECORDS and ids[0] not in self._upcoming:
+            letters = await self._reader.list_by_ids(ids, MAX_AUDITED_BYTES)
+            self._upcoming = {letter.id: describe_letter(letter) for letter in letters}
 
     @abstractmethod
     async def _apply_from(self, index: int) -> None:
@@ -150,12 +169,21 @@ class _DeadLetterAction(GroupAction):
         }
 
     def list_affected(self) -> Sequence[str]:
-        affected = [str(letter_id) for letter_id in self._first_changed]
-        if more := self._changed - len(affected):
-            affected.append(f"and {more} more")
-        return affected
+        described = [self._descriptions.get(each, str(each)) for each in self._first_changed]
+        return self._append_rest(described)
+
+    def list_changed_ids(self) -> Sequence[str]:
+        """Like `list_affected`, but with only the id of each dead letter."""
+        return self._append_rest([str(letter_id) for letter_id in self._first_changed])
+
+    def _append_rest(self, first: list[str]) -> list[str]:
+        more = self._changed - len(first)
+        return [*first, f"and {more} more"] if more else first
 
     def _count_changed(self, ids: Sequence[int]) -> None:
+        for letter_id in ids[: max(MAX_AUDITED_RECORDS - self._changed, 0)]:
+            if letter_id in self._upcoming:
+                self._descriptions[letter_id] = self._upcoming[letter_id]
         self._changed += len(ids)
         self._first_changed += ids[: MAX_AUDITED_IDS - len(self._first_changed)]
 

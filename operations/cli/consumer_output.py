@@ -25,6 +25,8 @@ from syncpoint.coordinator.time_format import format_age, format_moment
 if TYPE_CHECKING:
     from syncpoint.participants.kafka.consumer.dead_letters import StoredDeadLetter
 
+    from ..server.monitor.dead_letters import ErrorGroups
+
 MAX_VALUE_CHARACTERS = 4000
 
 
@@ -88,6 +90,20 @@ def print_dead_letters(letters: Sequence[DeadLetterSummary], *, has_more: bool) 
             print_line(f"{'Id' if len(ids) == 1 else 'Ids'} {', '.join(ids)}. {state.explanation}")
     if has_more:
         print_line(f"There are more: continue with --after {letters[-1].id}.")
+
+
+def print_errors(errors: ErrorGroups) -> None:
+    """Print a row for each error class and place, with the message of its oldest dead letter."""
+    table = _create_table("count", "error", "oldest id", "class, place and oldest message")
+    for each in errors.groups:
+        name = f"{each.error_type} {each.place}".rstrip()
+        text = f"{name}: {one_line(each.message)}" if each.message else name
+        table.add_row(f"{each.count:,}", each.error, str(each.example), text)
+    print_table(stdout_console(), table, wrap_last=True)
+    if errors.omitted:
+        print_line(f"Less frequent errors that are not shown: {errors.omitted:,}.")
+    if errors.is_limited:
+        print_line(f"Only the oldest {errors.grouped:,} dead letters are counted.")
 
 
 def print_dead_letter(

@@ -28,6 +28,7 @@ from syncpoint.coordinator.runtime.payloads import Payloads
 from syncpoint.coordinator.runtime.temporary_errors import is_driver_error
 
 from ..admin.roles import CONSUMER_RULES
+from ..server.monitor.dead_letters import ErrorIndex
 from . import consumer_output as output
 from .auditing import audited, set_outcome
 from .confirmation import confirm
@@ -63,6 +64,12 @@ ParticipantOption = Annotated[
     typer.Option("--participant", metavar="NAME", help="Needed if several outboxes have GROUP."),
 ]
 AllOption = Annotated[bool, typer.Option("--all", help="Act on all of the group's dead letters.")]
+ErrorOption = Annotated[
+    str | None,
+    typer.Option(
+        "--error", metavar="ERROR", help="Act on those with this error, from `consumers errors`."
+    ),
+]
 YesOption = Annotated[
     bool, typer.Option("--yes", "-y", help="Do not ask first. Needed without a terminal.")
 ]
@@ -158,6 +165,31 @@ def show_dead_letters(
     return ExitCode.OK
 
 
+@command(app, "errors")
+def list_errors(
+    group: GroupArgument, options: CommonOptions, participant: ParticipantOption = None
+) -> int:
+    """Count a group's dead letters by the class of their error and its place in the code.
+
+    Lists the 20 most frequent errors among the oldest 200,000 dead letters. Changes nothing.
+
+    Exits 0, or 5 when there is no such group.
+    """
+    events = _find_outbox(options.load_coordinator(), group, participant)
+    if events is None:
+        return _report_missing_group(group, options)
+    errors = asyncio.run(ErrorIndex(events, group, _load_payloads(options)).read_groups())
+    if not errors.groups and _read_group(events, group) is None:
+        return _report_missing_group(group, options)
+    if options.json:
+        print_json(msgspec.to_builtins(errors))
+    elif errors.groups:
+        output.print_errors(errors)
+    else:
+        print_line(f"Group {group} has no dead letters.")
+    return ExitCode.OK
+
+
 def _load_payloads(options: CommonOptions) -> Payloads:
     return options.load_coordinator()._payloads
 
@@ -202,6 +234,7 @@ def retry(
     *,
     reason: Reason,
     everything: AllOption = False,
+    error: ErrorOption = None,
     dry_run: DryRun = False,
     yes: YesOption = False,
     options: CommonOptions,
@@ -228,17 +261,18 @@ def retry(
     are still waiting, 4 when all are left out or the table of requests is missing, 5 when there is
     no such dead letter.
     """
-    selected = _select_ids(ids, everything)
+    _check_choice(ids, error, everything)
     coordinator = options.load_with_existing_log()
     if (events := _find_outbox(coordinator, group, participant)) is None:
         return _report_missing_group(group, options)
     from ..admin.consumer_actions import AwaitRequestedRetry, RetryDeadLetters
 
+    selected = _select_ids(events, group, ids, error, options)
     create_action = AwaitRequestedRetry if options.application is None else RetryDeadLetters
     action = create_action(
         coordinator, events, group, selected, include_superseded=include_superseded
     )
-    return _run_action(action, group, options, dry_run=dry_run, asks=everything and not yes)
+    return _run_action(action, group, options, dry_run=dry_run, asks=not (ids or yes))
 
 
 @command(app)
@@ -249,6 +283,7 @@ def discard(
     *,
     reason: Reason,
     everything: AllOption = False,
+    error: ErrorOption = None,
     dry_run: DryRun = False,
     yes: YesOption = False,
     options: CommonOptions,
@@ -258,14 +293,15 @@ def discard(
 
     Exits 0, 1 when an outage stopped it or you declined, 5 when there is no such dead letter.
     """
-    selected = _select_ids(ids, everything)
+    _check_choice(ids, error, everything)
     coordinator = options.load_with_existing_log()
     if (events := _find_outbox(coordinator, group, participant)) is None:
         return _report_missing_group(group, options)
     from ..admin.consumer_actions import DiscardDeadLetters
 
+    selected = _select_ids(events, group, ids, error, options)
     action = DiscardDeadLetters(coordinator, events, group, selected)
-    return _run_action(action, group, options, dry_run=dry_run, asks=everything and not yes)
+    return _run_action(action, group, options, dry_run=dry_run, asks=not (ids or yes))
 
 
 @command(app)
@@ -306,10 +342,22 @@ def remove(
     return _run_action(action, group, options, dry_run=dry_run, asks=not yes)
 
 
-def _select_ids(ids: Sequence[int] | None, everything: bool) -> Sequence[int] | None:
-    if bool(ids) == everything:
-        raise ConfigurationError("choose the dead letters in one way: give their ids, or --all")
-    return None if everything else ids
+def _check_choice(ids: Sequence[int] | None, error: str | None, everything: bool) -> None:
+    if [bool(ids), bool(error), everything].count(True) != 1:
+        raise ConfigurationError(
+            "choose the dead letters in one way: give their ids, or --all, or --error"
+        )
+
+
+def _select_ids(
+    events: Kafka, group: str, ids: Sequence[int] | None, error: str | None, options: CommonOptions
+) -> Sequence[int] | None:
+    """Return the chosen ids, or None for all."""
+    if not error:
+        return ids or None
+    index = ErrorIndex(events, group, _load_payloads(options))
+    asyncio.run(index.refresh())
+    return index.list_members(error)
 
 
 def _run_action(

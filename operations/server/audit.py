@@ -4,7 +4,8 @@ The file is append-only, with one JSON object per line. Each line contains its o
 of the previous line, so changed, removed or inserted lines are detected. Writers lock the file, so
 several daemons and CLI commands can share one chain.
 
-Entries name actions, targets and reasons, but never application data or secrets.
+Entries name actions, targets and reasons, but no secrets. Their only application data is the masked
+key of a dead letter.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Retry or discard one dead letter, or those with an equal error, for the API and the dashboard.
+"""Retry or discard one dead letter, those with an equal error, or all, for the API and pages.
 
 A preview's version lists the ids that it found. No process stores a preview, so any daemon can
 confirm it, and a later dead letter cannot be among its targets.
@@ -45,16 +45,18 @@ _OVERWRITES = "It can overwrite the work of a later record with the same key."
 
 
 class DeadLetterRequest(ActionRequest, frozen=True, kw_only=True):
-    """Request to act on the dead letter `id` of the group `name`, or on all that have `error`.
+    """Request to act on the dead letter `id` of the group `name`, on those with `error`, or `all`.
 
     `name` is `participant/group`, and `error` is from the group's `errors`. Only those that the dry
-    run found are affected, unless their error has changed. A retry leaves out those that are or
-    may be superseded, unless `include_superseded` is true in the dry run and in its confirmation.
+    run found are affected, unless they were chosen by an error that has changed. A retry leaves out
+    those that are or may be superseded, unless `include_superseded` is true in the dry run and in
+    its confirmation. `all` takes the oldest 200,000.
     """
 
     name: str
     id: LetterId | None = None
     error: str = ""
+    all: bool = False
     include_superseded: bool = False
 
     @property
@@ -67,8 +69,9 @@ class DeadLetterResult(ActionResult, frozen=True, kw_only=True):
     """Result of an action on `matching` dead letters. `page` shows how a retry proceeds.
 
     `skipped` counts those that were gone or had another error by the time of the confirmation.
-    `affected` has the first ids. `message` is that of their error. `superseded` counts those that
-    a retry leaves out, because they are or may be superseded.
+    `affected` has the first ids, and `records` adds their origins and masked keys. `message` is
+    that of the oldest one's error. `superseded` counts those that a retry leaves out, because they
+    are or may be superseded.
     """
 
     matching: int
@@ -77,10 +80,11 @@ class DeadLetterResult(ActionResult, frozen=True, kw_only=True):
     affected: Sequence[str] = ()
     message: str = ""
     superseded: int = 0
+    records: Sequence[str] = ()
 
     @property
     def audit_targets(self) -> Sequence[str]:
-        return self.affected
+        return self.records
 
 
 async def act_on_dead_letters(
@@ -89,13 +93,15 @@ async def act_on_dead_letters(
     """Preview an action, or apply it to the unchanged dead letters of its preview."""
     # The dashboard asks for the reason only on the preview of a group.
     validate_reason(request.reason or ("preview" if request.dry_run else ""))
-    if (request.id is None) == (not request.error):
-        raise HTTPProblem(400, "the dead letters are not chosen in one way", "send id or error")
+    if [request.id is not None, bool(request.error), request.all].count(True) != 1:
+        detail = "the dead letters are not chosen in one way"
+        raise HTTPProblem(400, detail, "send id, error or all")
     if not (request.version or request.dry_run):
         raise HTTPProblem(400, "the version is missing", "send the one that the dry run returned")
     events, group = find_group(poller, request.name)
     index = poller.dead_letters.open_index(events, group)
     ids, digest, message = await _find_targets(index, request)
+    is_limited = request.all and len(ids) >= MAX_GROUPED
     includes = request.include_superseded
     scope = compute_digest(verb, request.name, request.id, digest, includes)
     skipped = 0
@@ -120,6 +126,8 @@ async def act_on_dead_letters(
     if code:
         detail, _, fix = said.partition(". Fix: ")
         raise HTTPProblem(409, detail, fix or _RELOAD)
+    if is_limited:
+        consequences = [*consequences, f"This takes the oldest {MAX_GROUPED:,}. Repeat it later."]
     superseded = action.to_json().get("superseded", 0)
     page = get_consumer_page(request.name)
     if request.id is not None and (request.dry_run or verb == "retry"):
@@ -150,7 +158,8 @@ async def act_on_dead_letters(
         page=page,
         skipped=skipped,
         superseded=superseded,
-        affected=action.list_affected(),
+        affected=action.list_changed_ids(),
+        records=action.list_affected(),
     )
 
 
@@ -158,6 +167,8 @@ async def _find_targets(
     index: ErrorIndex, request: DeadLetterRequest
 ) -> tuple[Sequence[int], str, str]:
     """Return the ids that a request selects now, and the digest and the message of their error."""
+    if request.all:
+        return await index.list_ids(), "all", ""
     if request.id is None:
         await index.refresh()
         ids = index.list_members(request.error)

@@ -13,6 +13,7 @@ import msgspec
 
 from syncpoint.coordinator.coordinator import Coordinator
 
+from ...admin.audited_letters import remove_key
 from ...admin.bulk import BulkResult, BulkTarget, SearchGap
 from ...admin.find import SearchResult
 from ...admin.roles import BULK_SAGA_RULES, CONSUMER_RULES, SAGA_RULES, SCHEDULE_RULES, Role
@@ -266,6 +267,18 @@ async def _audit(context: APIContext, target: str, request: AuditQuery) -> Audit
     return await context.audit.page(request.older, limit, request.whole_actions)
 
 
+async def _audit_for_reader(context: APIContext, target: str, request: AuditQuery) -> AuditPage:
+    page = await _audit(context, target, request)
+    with_keys = {CONSUMER_RULES[verb].name for verb in ("retry", "discard")}
+    entries = tuple(
+        msgspec.structs.replace(entry, targets=tuple(map(remove_key, entry.targets)))
+        if entry.action in with_keys
+        else entry
+        for entry in page.entries
+    )
+    return msgspec.structs.replace(page, entries=entries)
+
+
 QUERY_ENDPOINTS = (
     QueryEndpoint(
         "/overview", "overview", "The state of the cluster", EmptyQuery, schemas.Overview, _overview
@@ -394,6 +407,7 @@ QUERY_ENDPOINTS = (
         AuditPage,
         _audit,
         page_defaults={"limit": "100", "whole_actions": "true"},
+        reader_handler=_audit_for_reader,
     ),
 )
 

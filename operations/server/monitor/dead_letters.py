@@ -1,6 +1,6 @@
-"""Group the dead letters of a consumer group by equal errors, for all of a daemon's clients.
+"""Group the dead letters of a consumer group by error class and place, for all clients.
 
-The table has no column for the message, so the daemon reads each traceback when a client first
+The table has no column for the place, so the daemon reads each traceback when a client first
 asks, and keeps its digest. A later refresh compares row versions, and reads only the tracebacks
 that are new. Nothing is read while no client asks.
 """
@@ -66,10 +66,10 @@ class DeadLetterMonitor:
 
 
 class ErrorGroup(msgspec.Struct, frozen=True):
-    """The dead letters that have the same class and message, with the oldest as `example`.
+    """The dead letters whose error has the same class and `place` in the code.
 
-    `error` selects them in a list or an action. A reader gets one entry for each class, without
-    `error` and `message`.
+    `example` is the oldest, and `message` is its message. `error` selects them in a list or an
+    action. A reader gets one entry for each class, without `error`, `message` and `place`.
     """
 
     error_type: str
@@ -77,6 +77,7 @@ class ErrorGroup(msgspec.Struct, frozen=True):
     example: int
     error: str = ""
     message: str = ""
+    place: str = ""
 
 
 class ErrorGroups(msgspec.Struct, frozen=True):
@@ -170,6 +171,16 @@ class ErrorIndex:
         """Return the ids of the dead letters with this error, oldest first."""
         return self._members.get(digest, ())
 
+    async def list_ids(self) -> list[int]:
+        """Read the ids of the oldest `MAX_GROUPED` dead letters, whatever their errors are."""
+        return sorted(await self._read_versions())
+
+    async def read_groups(self) -> ErrorGroups:
+        """Return the groups with their messages, after waiting for a refresh."""
+        await self.refresh()
+        groups = self._by_message
+        return msgspec.structs.replace(groups, is_limited=groups.grouped >= MAX_GROUPED)
+
     async def refresh(self) -> None:
         """Wait for a refresh that begins after this call."""
         earlier = self._task
@@ -237,12 +248,10 @@ class ErrorIndex:
             digest: members[digest][0] for digest, _ in largest.most_common(MAX_ERROR_GROUPS)
         }
         errors = await limit_read(self.reader.read_errors, list(examples.values()))
-        messages = {group.error: group.message for group in self._by_message.groups}
-        messages |= {error.digest: error.message for error in errors}
+        texts = {group.error: (group.message, group.place) for group in self._by_message.groups}
+        texts |= {error.digest: (error.message, error.place) for error in errors}
         groups = [
-            ErrorGroup(
-                entries[id].error_type, largest[digest], id, digest, messages.get(digest, "")
-            )
+            ErrorGroup(entries[id].error_type, largest[digest], id, digest, *texts.get(digest, ()))
             for digest, id in examples.items()
         ]
         self._members = members

@@ -20,7 +20,7 @@ from syncpoint.coordinator.engine.statistics.consumers import DeadLetterRecord, 
 from syncpoint.coordinator.runtime.payloads import Payloads
 
 from ..participant import Kafka
-from .error_messages import extract_message, identify_error
+from .error_messages import extract_message, identify_error, locate_error
 from .masking import MAX_TRACEBACK_CHARACTERS, RecordMasker, mask_stored_error
 from .status import has_tables
 from .stored_errors import NO_CODEC, NOT_STORED, UNREADABLE, decode_error
@@ -45,13 +45,14 @@ _PAGE = f"(SELECT xmin, * {_OF_GROUP} AND id > {{2}} ORDER BY id LIMIT {{3}}) AS
 _BY_IDS = f"""unnest({{2}}::bigint[]) AS wanted (wanted_id),
 LATERAL (SELECT xmin, * {_OF_GROUP} AND id = wanted_id LIMIT 1) AS letter"""
 _ERROR = f"error_type, left(error, {MAX_ERROR_CHARACTERS}) AS error"
-_LETTER = f"""
-id, topic, partition, record_offset AS "offset", timestamp_ms, {_ERROR}, key IS NOT NULL AS has_key,
-(extract(epoch FROM created_at) * 1000)::bigint AS created_ms,
+RECORD_SIZE = """
 coalesce(octet_length(key), 0)::bigint + coalesce(octet_length(value), 0) + (
     SELECT coalesce(sum(coalesce(octet_length(part), 0) + 1), 0)
       FROM unnest(header_keys || header_values) AS part) AS size"""
-_RECORD = """
+_LETTER = f"""
+id, topic, partition, record_offset AS "offset", timestamp_ms, {_ERROR}, key IS NOT NULL AS has_key,
+(extract(epoch FROM created_at) * 1000)::bigint AS created_ms, {RECORD_SIZE}"""
+RECORD_COLUMNS = """
 id, encode(key, 'base64') AS key, encode(value, 'base64') AS value,
 ARRAY(SELECT ARRAY[encode(name, 'base64'), encode(data, 'base64')]
         FROM unnest(header_keys, header_values) AS header (name, data)) AS headers"""
@@ -99,14 +100,15 @@ class DeadLetterReader:
                 return None
             _remember(self._records, {row.identity: masked}, MAX_CACHED_RECORDS)
         shown = masked or _MaskedRecord()
-        message = _read_message(self._payloads, row.error_type, row.error)
+        traceback = _read_traceback(self._payloads, row.error)
+        message = _read_message(row.error_type, traceback)
         return row.summarize(shown.key, message, is_withheld=masked is None), DeadLetterRecord(
             value=shown.value,
             headers=shown.headers,
             is_shortened=shown.is_shortened,
             size=row.size,
             timestamp_ms=row.timestamp_ms,
-            traceback=mask_stored_error(_read_traceback(self._payloads, row.error)),
+            traceback=mask_stored_error(traceback),
         )
 
     async def list_versions(self, after: int, limit: int) -> dict[int, int]:
@@ -137,7 +139,8 @@ class DeadLetterReader:
             row.summarize(
                 keys.get(row.id),
                 _shorten(
-                    _read_message(self._payloads, row.error_type, row.error), MAX_MESSAGE_CHARACTERS
+                    _read_message(row.error_type, _read_traceback(self._payloads, row.error)),
+                    MAX_MESSAGE_CHARACTERS,
                 ),
                 is_withheld=row.id not in keys,
             )
@@ -147,8 +150,10 @@ class DeadLetterReader:
     async def _mask(
         self, rows: Sequence[_LetterRow], mask: Callable[[ConsumerRecord], _T]
     ) -> dict[int, _T]:
-        found = await self._select(_RECORD, _BY_IDS, [row.id for row in rows])
-        return await asyncio.to_thread(lambda: {row["id"]: mask(_decode(row)) for row in found})
+        found = await self._select(RECORD_COLUMNS, _BY_IDS, [row.id for row in rows])
+        return await asyncio.to_thread(
+            lambda: {row["id"]: mask(decode_record(row)) for row in found}
+        )
 
     async def _select(self, columns: str, source: str, *values: object) -> list[dict[str, Any]]:
         statement = f"SELECT {columns} FROM {source}"
@@ -160,13 +165,14 @@ class DeadLetterReader:
 
 
 class LetterError(msgspec.Struct, frozen=True):
-    """A dead letter's error, at a `version` of its row. Equal errors have the same `digest`."""
+    """A dead letter's error, at a `version` of its row. `digest` names its class and place."""
 
     id: int
     version: int
     error_type: str
     digest: str
     message: str
+    place: str
 
 
 class _LetterRow(msgspec.Struct, frozen=True):
@@ -204,8 +210,7 @@ def _read_traceback(payloads: Payloads, stored: str) -> str:
     return decode_error(payloads, stored)[:MAX_TRACEBACK_CHARACTERS]
 
 
-def _read_message(payloads: Payloads, error_type: str, stored: str) -> str:
-    traceback = _read_traceback(payloads, stored)
+def _read_message(error_type: str, traceback: str) -> str:
     if traceback in (UNREADABLE, NOT_STORED):
         return traceback
     return mask_stored_error(extract_message(error_type, traceback))
@@ -214,9 +219,12 @@ def _read_message(payloads: Payloads, error_type: str, stored: str) -> str:
 def _parse_error(
     payloads: Payloads, id: int, version: int, error_type: str, error: str
 ) -> LetterError:
-    message = _read_message(payloads, error_type, error)
-    digest = identify_error(error_type, message)
-    return LetterError(id, version, error_type, digest, _shorten(message, MAX_MESSAGE_CHARACTERS))
+    traceback = _read_traceback(payloads, error)
+    message = _read_message(error_type, traceback)
+    place = locate_error(error_type, traceback)
+    digest = identify_error(error_type, place, message)
+    message = _shorten(message, MAX_MESSAGE_CHARACTERS)
+    return LetterError(id, version, error_type, digest, message, place)
 
 
 def _batch(rows: Sequence[_LetterRow], max_bytes: int | None) -> Iterator[list[_LetterRow]]:
@@ -238,8 +246,8 @@ def _batch(rows: Sequence[_LetterRow], max_bytes: int | None) -> Iterator[list[_
         yield batch
 
 
-def _decode(row: dict[str, Any]) -> ConsumerRecord:
-    """Return a record that has only a row's key, value and headers."""
+def decode_record(row: dict[str, Any]) -> ConsumerRecord:
+    """Return a record that has only the key, value and headers from `RECORD_COLUMNS`."""
 
     def decode(text: str | None) -> Any:
         return None if text is None else b64decode(text)

@@ -76,10 +76,11 @@ async def test_commands_of_the_manual(orders, service, shell):
         "For the groups of another service, add --app MODULE:COORDINATOR.\n"
     )
     outcomes = [entry for entry in await shell.read_audit() if entry["outcome"]]
+    describe = f"{{}}: {orders.topic}/0 at offset {{}}".format
     assert [(entry["action"], entry["target"], entry["targets"]) for entry in outcomes] == [
         ("remove-consumer-group", orders.group, [f"{orders.topic}/0 at offset 3"]),
-        ("retry-dead-letters", orders.group, ["2", "3"]),
-        ("discard-dead-letters", orders.group, ["1"]),
+        ("retry-dead-letters", orders.group, [describe(2, 1), describe(3, 2)]),
+        ("discard-dead-letters", orders.group, [describe(1, 0)]),
     ]
 
 
@@ -275,7 +276,8 @@ async def test_outage_stops_retry(orders, shell, server):
     assert orders.read_handled() == [1]
     assert read_dead_letters(orders) == {2: "KeyError", 3: "KeyError"}
     outcome, _ = await shell.read_audit()
-    assert outcome["targets"] == ["1"] and "cannot bill" not in outcome["outcome"]
+    assert outcome["targets"] == [f"1: {orders.topic}/0 at offset 1"]
+    assert "cannot bill" not in outcome["outcome"]
 
 
 @pytest.mark.parametrize(

@@ -199,7 +199,8 @@ async def test_command_without_app_reports_each_result(orders, service, polls, r
         assert (await retry("--all"))[:2] == (3, [0, 1, 0])
     assert orders.read_handled() == [1, 2]
     _, (outcome, *_) = await run_without_app("audit", "list")
-    assert outcome["targets"] == ["3"] and "1 failed again" in outcome["outcome"]
+    assert [target.partition(":")[0] for target in outcome["targets"]] == ["3"]
+    assert "1 failed again" in outcome["outcome"]
     orders.query("DROP TABLE syncpoint_retry_request")
     code, _, message = await retry(3)
     assert code == 4 and "syncpoint outbox create events" in message

@@ -1,4 +1,4 @@
-"""The message of a dead letter is found in each kind of stored traceback."""
+"""The message and the place of an error are found in each kind of stored traceback."""
 
 from __future__ import annotations
 
@@ -9,7 +9,11 @@ import pytest
 from aiokafka.structs import ConsumerRecord
 
 from syncpoint import IdempotencyKeyConflict, TransactionAborted
-from syncpoint.participants.kafka.consumer.error_messages import extract_message, identify_error
+from syncpoint.participants.kafka.consumer.error_messages import (
+    extract_message,
+    identify_error,
+    locate_error,
+)
 from syncpoint.participants.kafka.consumer.failures import name_failure
 from syncpoint.participants.kafka.consumer.masking import RecordMasker
 
@@ -108,8 +112,70 @@ def test_sqlstate_is_not_part_of_the_class():
     assert message == "duplicate\nDETAIL:  Key exists."
 
 
-def test_errors_are_equal_despite_offsets_but_not_despite_ids():
-    first = identify_error("KeyError", "order 1\nat offset 7, partition=0")
-    assert first == identify_error("KeyError", "order 1\nat offset 1234, partition=2")
-    assert first != identify_error("KeyError", "order 2\nat offset 7, partition=0")
-    assert first != identify_error("ValueError", "order 1\nat offset 7, partition=0")
+def require(number):
+    raise ValueError(f"order {number} is incomplete")
+
+
+def check_customer(number):
+    require(number)
+
+
+def check_address(number):
+    require(number)
+
+
+def parse(number):
+    json.loads(f"{' ' * number}x")
+
+
+def wrap(check, number):
+    try:
+        check(number)
+    except ValueError as error:
+        raise RuntimeError("failed") from error
+
+
+def gather(check, number):
+    errors = [catch(check, number)]
+    raise ExceptionGroup("outer", [ExceptionGroup("inner", errors)])
+
+
+def catch(function, *arguments):
+    with pytest.raises((ValueError, RuntimeError, ExceptionGroup)) as raised:
+        function(*arguments)
+    return raised.value
+
+
+@pytest.mark.parametrize("call", [lambda check, number: check(number), wrap, gather])
+def test_errors_are_equal_by_their_place_whatever_their_message(call):
+    def identify(check, number):
+        error = catch(call, check, number)
+        name = name_failure(error)
+        traceback = RecordMasker(RECORD).format_traceback(error)
+        place = locate_error(name, traceback)
+        assert f"{check.__name__}() at test_error_messages.py:" in place
+        return identify_error(name, place, extract_message(name, traceback))
+
+    checks = check_customer, check_address, parse
+    digests = [{identify(check, number) for number in range(3)} for check in checks]
+    assert [len(each) for each in digests] == [1, 1, 1]
+    assert len(set.union(*digests)) == 3
+
+
+def test_place_of_an_installed_application_is_not_in_a_library():
+    packages = "/srv/41/lib/python3.12/site-packages"
+    traceback = f"""Traceback (most recent call last):
+  File "{packages}/shop/billing.py", line 7, in bill
+  File "/usr/lib/python3.12/contextlib.py", line 81, in inner
+  File "{packages}/httpx/_models.py", line 829, in raise_for_status
+httpx.HTTPStatusError: the server said
+  File "/remote.py", line 1, in remote
+"""
+    assert locate_error("HTTPStatusError", traceback) == "in bill() at billing.py:7"
+
+
+def test_errors_without_a_place_are_equal_despite_their_numbers():
+    first = identify_error("KeyError", "", "order E-1 has no customer")
+    assert first == identify_error("KeyError", "", "order E-30 has no customer")
+    assert first != identify_error("KeyError", "", "order E-1 has no address")
+    assert first != identify_error("ValueError", "", "order E-1 has no customer")
