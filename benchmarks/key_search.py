@@ -2,9 +2,10 @@
 
     python -m benchmarks.key_search
 
-Each time is the lowest of five rounds, for the whole search in a log without sagas. The baseline is
-a hand-written `WHERE key = ...` on each table in turn, on an open connection. The tables are
-searched with the statistics of an empty table, as after a sudden backlog, and again once analyzed.
+Each time is the lowest of five rounds, for the whole search in a log without sagas, which includes
+the values of the newest dead letters. The baseline is a hand-written `WHERE key = ...` on each
+table in turn, on an open connection. The tables are searched with the statistics of an empty table,
+as after a sudden backlog, and again once analyzed.
 """
 
 from __future__ import annotations
@@ -57,8 +58,9 @@ async def run(url: str, servers: str) -> None:
     coordinator = Coordinator("memory:", cluster="shop", participants=[shop, events])
 
     async def search(key: str) -> None:
-        if gaps := (await find(coordinator, key, [])).incomplete:
-            raise SystemExit(" ".join(gaps))
+        gaps = (await find(coordinator, key, [])).incomplete
+        if failures := [gap for gap in gaps if not gap.startswith("Only the newest")]:
+            raise SystemExit(" ".join(failures))
 
     async def scan(key: str) -> None:
         for table in TABLES:

@@ -50,7 +50,7 @@ from syncpoint.saga.journal.text_search import SearchCoverage
 
 from ..lra.journal import extract_lra_id
 from .locks import list_held_locks
-from .record_search import RecordMatch, find_records
+from .record_search import BY_VALUE, RecordMatch, find_records
 from .saga_outbox import describe_row, find_waiting
 from .sagas import (
     SagaReader,
@@ -158,6 +158,7 @@ SEARCHED = (
     "live members by id",
     "sagas by a part of the id and, for operators, of a value in their arguments",
     "dead letters and waiting outbox rows by their whole key, for operators",
+    "dead letters by error class, consumer group and, for operators, text in their value",
 )
 
 
@@ -203,7 +204,7 @@ class SearchResult(msgspec.Struct, frozen=True):
     @property
     def only_page(self) -> str:
         """The page of the only match; empty unless there is exactly one."""
-        inexact = (_BY_ID_PART, _BY_TEXT)
+        inexact = (_BY_ID_PART, _BY_TEXT, BY_VALUE)
         if self.incomplete and any(match.matched in inexact for match in self.matches):
             return ""  # a redirect would hide that there may be others
         if any(match.kind == "outbox row" for match in self.matches):
@@ -226,8 +227,8 @@ async def find(
     `gaps` explains why `views` may be incomplete. Labels that are stored through a payload codec
     are searched and shown only with `reveals_encoded`. Without `survey`, the unfinished sagas
     are read if necessary. Unless the text is an id, a key or a name, sagas are also searched by a
-    part of their id and, with `searches_arguments`, of their arguments. The keys of dead letters
-    and outbox rows are application data too, so they are searched only with `searches_arguments`.
+    part of their id and, with `searches_arguments`, of their arguments. The keys and values of
+    records are application data too, so they are searched only with `searches_arguments`.
 
     Raises:
         ConfigurationError: The text is too long, or not UTF-8.
@@ -237,8 +238,8 @@ async def find(
     if not terms.spellings:
         return SearchResult("")
     search = _Search(coordinator, terms, views, reveals_encoded=reveals_encoded)
-    records, record_gaps = (
-        await find_records(coordinator, terms.spellings) if searches_arguments else ([], [])
+    records, record_gaps = await find_records(
+        coordinator, terms.spellings, terms.text, with_data=searches_arguments
     )
     await search.find_sagas()
     await search.find_locks_and_members()
@@ -513,8 +514,8 @@ def describe_unreachable(unreachable: Mapping[str, str]) -> list[str]:
 
 
 def _convert_record(record: RecordMatch) -> SearchMatch:
-    kind, id, summary, page, created_ms = record
-    return SearchMatch(kind, id, "key", summary, page, created_ms)
+    kind, id, matched, summary, page, created_ms = record
+    return SearchMatch(kind, id, matched, summary, page, created_ms)
 
 
 def _began_ms(run: SagaRun) -> int:

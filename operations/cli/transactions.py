@@ -581,9 +581,9 @@ def find_text(
     """Find a transaction, saga, long running action, lock, member or record by any id or key.
 
     Accepts a transaction id, branch id, gid, idempotency key, trace id or label; a saga id, its
-    beginning or a run id; an action's id or URL; a lock name; a member id; or the whole key of a
-    dead letter or of a waiting outbox row. Other text is searched in the ids and arguments of
-    sagas. Changes nothing.
+    beginning or a run id; an action's id or URL; a lock name; a member id; the whole key of a
+    dead letter or of a waiting outbox row; or a dead letter's error class, its consumer group or
+    text in its value. Other text is searched in the ids and arguments of sagas. Changes nothing.
 
     Exits 0, or 5 when nothing is found.
     """

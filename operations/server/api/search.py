@@ -16,7 +16,7 @@ from ..monitor.poller import ClusterPoller
 class SearchQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Query for everything that has `q` as an id, key, label or name, or in a saga's arguments.
 
-    Only operators search arguments, and the keys of dead letters and outbox rows.
+    Only operators search arguments, the values of dead letters, and the keys of records.
     """
 
     q: str = ""

@@ -1,4 +1,4 @@
-"""Find dead letters and unpublished outbox rows by their record's key.
+"""Find dead letters and unpublished outbox rows by their key, and the former by class or group.
 
 No index has the keys, so a search scans the table, and the server cancels it after a timeout. Only
 a whole key matches: a search by parts could reveal a secret in it, which operators see masked.
@@ -21,9 +21,16 @@ _HAS_TABLE = "SELECT true AS is_present WHERE to_regclass({}) IS NOT NULL"
 # IS TRUE and `id + 0` keep the planner from reading each row through the primary key, as it would
 # with an empty table's statistics. That is slower, and evicts the application's shared buffers.
 _FIND_DEAD_LETTERS = """
-SELECT id, group_id AS "group", topic, error_type,
+SELECT id, group_id AS "group", topic, error_type, matched,
        (extract(epoch FROM created_at) * 1000)::bigint AS created_ms
-  FROM syncpoint_dead_letter WHERE (participant = {{}}) IS TRUE AND key IN ({keys})
+  FROM syncpoint_dead_letter, LATERAL (SELECT CASE
+           WHEN key IN ({keys}) THEN 'key'
+           WHEN convert_to(error_type, 'UTF8') IN ({names})
+             OR convert_to(lower(split_part(error_type, ' ', 1)), 'UTF8') IN ({classes})
+           THEN 'error class'
+           WHEN convert_to(group_id, 'UTF8') IN ({groups}) THEN 'group'
+       END) AS found (matched)
+ WHERE (participant = {{}}) IS TRUE AND matched IS NOT NULL
  ORDER BY id + 0 DESC LIMIT {{}}"""
 _FIND_ROWS = f"""
 SELECT id, {TOPIC} AS topic, (extract(epoch FROM {CREATED_AT}) * 1000)::bigint AS created_ms,
@@ -37,13 +44,14 @@ SELECT id FROM {TABLE} WHERE participant = {{0}} AND id <= {{1}}
 
 
 class DeadLetterMatch(msgspec.Struct, frozen=True):
-    """A dead letter that has the key."""
+    """A dead letter that a search has found by the field `matched`."""
 
     id: int
     group: str
     topic: str
     error_type: str
     created_ms: int
+    matched: str
 
 
 class OutboxRowMatch(msgspec.Struct, frozen=True):
@@ -76,10 +84,20 @@ def encode_keys(spellings: Iterable[str]) -> set[bytes]:
 
 
 async def find_dead_letters(
-    outbox: Outbox, keys: Collection[bytes], limit: int, timeout: float
+    outbox: Outbox, keys: Collection[bytes], names: Collection[str], limit: int, timeout: float
 ) -> list[DeadLetterMatch]:
-    """Return the newest dead letters of all groups that have one of these keys."""
-    rows = await _scan(outbox, "syncpoint_dead_letter", _FIND_DEAD_LETTERS, keys, limit, timeout)
+    """Return the newest dead letters that have one of these keys, or a class or group in `names`.
+
+    A class may have its module and any case, and a group its participant.
+    """
+    groups = {*names, *(name.removeprefix(f"{outbox.name}/") for name in names)}
+    query = _FIND_DEAD_LETTERS.format(
+        keys=_format_constants(keys),
+        names=_format_constants(name.encode() for name in names),
+        classes=_format_constants(name.rpartition(".")[2].lower().encode() for name in names),
+        groups=_format_constants(group.encode() for group in groups),
+    )
+    rows = await scan_table(outbox, "syncpoint_dead_letter", query, limit, timeout)
     return msgspec.convert(rows, list[DeadLetterMatch])
 
 
@@ -87,7 +105,8 @@ async def find_outbox_rows(
     outbox: Outbox, keys: Collection[bytes], limit: int, timeout: float
 ) -> list[OutboxRowMatch]:
     """Return the oldest unpublished rows that have one of these keys."""
-    rows = await _scan(outbox, TABLE, _FIND_ROWS, keys, limit, timeout)
+    query = _FIND_ROWS.format(keys=_format_constants(keys))
+    rows = await scan_table(outbox, TABLE, query, limit, timeout)
     return msgspec.convert(rows, list[OutboxRowMatch])
 
 
@@ -98,12 +117,18 @@ async def find_first_of_topic(outbox: Outbox, row_id: int, timeout: float) -> li
     return [row["id"] for row in rows]
 
 
-async def _scan(
-    outbox: Outbox, table: str, query: str, keys: Collection[bytes], limit: int, timeout: float
+async def scan_table(
+    outbox: Outbox, table: str, query: str, limit: int, timeout: float
 ) -> list[dict[str, Any]]:
-    """Look for the table first, since the server would log each failed query."""
+    """Run a query for the participant and `limit`, unless its table is missing.
+
+    The table is looked up first, since the server would log each failed query.
+    """
     if not await outbox.fetch_for_monitoring(_HAS_TABLE, table):
         return []
-    # As constants, the keys are hashed instead of compared one by one.
-    query = query.format(keys=", ".join(f"decode('{key.hex()}', 'hex')" for key in keys))
     return await outbox.fetch_for_monitoring(query, outbox.name, limit, timeout=timeout)
+
+
+def _format_constants(values: Iterable[bytes]) -> str:
+    """Return a list for IN. As constants, the values are hashed instead of compared one by one."""
+    return ", ".join(f"decode('{value.hex()}', 'hex')" for value in values) or "NULL"

@@ -18,6 +18,7 @@ from syncpoint._operations.admin.find import MAX_MATCHES, find
 from syncpoint._operations.cli import main
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint.coordinator.runtime.scheduling import now_ms
+from syncpoint.participants.kafka.consumer import value_search
 from syncpoint.participants.kafka.outbox.consumer_tables import CONSUMER_TABLES
 from tests.support.closed_port import CLOSED_PORT
 from tests.support.coordinator.demo_databases import create_log
@@ -110,7 +111,8 @@ async def test_key_is_found_as_typed_or_pasted(coordinator, database):
             found = await find(coordinator, text, [])
             assert ([match.id for match in found.matches], found.incomplete) == (ids[key], []), text
     for text in ("order", "order-_", "order-%", "%", "100"):
-        assert (await record_search.find_records(coordinator, [text])) == ([], []), text
+        found = await record_search.find_records(coordinator, [text], text, with_data=True)
+        assert found == ([], []), text
 
 
 async def test_records_are_limited_and_precede_inexact_matches(coordinator, database):
@@ -127,6 +129,51 @@ async def test_records_are_limited_and_precede_inexact_matches(coordinator, data
         "Only the newest 10 dead letters of events with this key are listed.",
         "Only the oldest 10 outbox rows of events with this key are listed.",
     ]
+
+
+def add_values(database, *values) -> list[str]:
+    ids = [add_letter(database, None) for _ in values]
+    with psycopg.connect(database) as connection:
+        for id, value in zip(ids, values, strict=True):
+            update = "UPDATE syncpoint_dead_letter SET value = %s WHERE id = %s"
+            connection.execute(update, [value, int(id.rpartition("/")[2])])
+    return ids
+
+
+async def test_value_is_searched_as_it_is_shown(coordinator, database):
+    secrets = {"name": "Zo\xeb", "password": "hunter2-hunter2", "note": "was hunter2-hunter2"}
+    escaped, binary = add_values(database, json.dumps(secrets).encode(), b"\xff\0Lisbon 100%")
+    expected = {"ZO\xcb": [escaped], "lisbon 100%": [binary], "hunter2": [], "was h": []}
+    for text, ids in expected.items():
+        found = await find(coordinator, text, [])
+        assert ([match.id for match in found.matches], found.incomplete) == (ids, []), text
+
+
+@pytest.mark.parametrize(
+    ("bound", "limit"), [("MAX_SCANNED_LETTERS", 3), ("MAX_SCANNED_BYTES", 12)]
+)
+async def test_value_search_says_what_it_has_left_out(
+    coordinator, database, monkeypatch, bound, limit
+):
+    monkeypatch.setattr(value_search, bound, limit)
+    large = b"Lisbon" * value_search.MAX_RECORD_BYTES
+    ids = add_values(database, b"Lisbon", b"Lisbon", large, b"Madrid")
+    found = await find(coordinator, "Lisbon", [])
+    assert ([match.id for match in found.matches], found.only_page) == ([ids[1]], "")
+    assert found.incomplete == [
+        "Dead letters of events that are too large to mask were not searched by value: 1.",
+        "Only the newest 3 dead letters of events were searched by value.",
+    ]
+
+
+async def test_class_and_group_are_found_without_access_to_data(coordinator, database):
+    (letter,) = add_values(database, b"Lisbon")
+    error_type = "UniqueViolation (SQLSTATE 23505)"
+    query(database, f"UPDATE syncpoint_dead_letter SET error_type = '{error_type}'")
+    for text in ("uniqueviolation", "psycopg.errors.UniqueViolation", error_type, "events/billing"):
+        found = await find(coordinator, text, [], searches_arguments=False)
+        assert [match.id for match in found.matches] == [letter], text
+    assert not (await find(coordinator, "Lisbon", [], searches_arguments=False)).matches
 
 
 async def test_row_names_the_transaction_that_its_topic_waits_for(
@@ -198,6 +245,7 @@ async def test_failed_database_is_a_gap(config, database, fault, monkeypatch):
             proxy.cut()
     assert [match.kind for match in found.matches] == ["saga"]
     assert [gap.partition(":")[0] for gap in found.incomplete] == [
+        "The saga outbox of ledger was not searched",
         "The dead letters of events were not searched",
         "The outbox rows of events were not searched",
     ]
