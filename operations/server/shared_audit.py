@@ -236,10 +236,11 @@ class ClusterAuditLog:
         """
         in_file = older is not None and older >= 0
         shared = [] if in_file else self.ring.entries()
+        copied = {entry.origin for entry in shared}  # the ring can grow while this thread reads
         local = (
             line
             for line in self._file_lines(older if in_file else None)
-            if not self.ring.contains(line[1])
+            if not ((in_file or line[1].hash in copied) and self.ring.contains(line[1]))
         )
         merged: Iterator[tuple[int, AuditEntry]] = heapq.merge(
             local, ((0, entry) for entry in shared), key=lambda line: -line[1].at_ms

@@ -105,6 +105,18 @@ async def test_lines_written_in_an_outage_are_shown_and_published_later(
     assert len(page.entries) == 2 and not page.incomplete
 
 
+async def test_line_that_is_published_during_a_read_is_shown(
+    log: MemoryLog, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = AuditLog(tmp_path / "one")
+    await act(file, "a")
+    cluster = ClusterAuditLog(file)
+    at_start_of_read = cluster.ring.entries()
+    await cluster.publish(log)
+    monkeypatch.setattr(cluster.ring, "entries", lambda: at_start_of_read)
+    assert [entry.number for entry in cluster.read().entries] == [2, 1]
+
+
 @pytest.mark.parametrize("is_rehashed", [False, True])
 @pytest.mark.parametrize("slot", ["00002", "00004"])
 async def test_changed_shared_line_is_detected_and_hides_nothing(
