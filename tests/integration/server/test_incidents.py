@@ -259,7 +259,7 @@ def test_incident_of_in_doubt_branch_ends_with_blocked_session_proceeding(
             page.get_by_label("Reason").fill(reason)
             page.get_by_role("button", name=f"Roll back in {database.name}").click()
             expect_preview(page)
-            expect(page.locator("button.main")).to_have_text("Roll back this branch")
+            expect(page.locator("button.main")).to_contain_text("Roll back branch ")
             assert database.prepared()
             confirm(page)
             assert not database.prepared()

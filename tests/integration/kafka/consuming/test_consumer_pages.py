@@ -7,12 +7,14 @@ import shlex
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from urllib.parse import urlencode
 
 import psycopg
 import pytest
 from playwright.sync_api import expect
 
 from syncpoint._operations.server.access.tokens import Role
+from tests.integration.server.pages import confirm_twice, enter_submits, start_session
 from tests.support.browser import browser, log_in, open_page
 from tests.support.layout import LOW_CONTRAST, OVERFLOW, OVERLAPPING_LABELS, UNMARKED_LINKS
 from tests.support.servers.daemon import daemon
@@ -164,6 +166,29 @@ def test_buttons_retry_a_dead_letter_and_discard_equal_ones(browser, running, or
         page.goto("/needs")
         evidence = "1 record was not handled; it failed with KeyError."
         expect(page.locator(".needs")).to_contain_text(evidence)
+
+
+def test_enter_does_not_open_discard_and_a_double_click_discards(browser, running):
+    with open_page(browser, running.url) as page:
+        start_session(page, running.token("ann", Role.RESOLVER))
+        page.goto("/consumers/dead-letter?" + urlencode({"name": f"events/{GROUP}", "id": 1}))
+        reason = page.get_by_label("Reason")
+        reason.fill("a test order")
+        page.get_by_label("Retry even if it is superseded").check()
+        page.get_by_role("button", name="Retry").click()
+        confirm_twice(page)
+        expect(page.locator("#state")).to_contain_text("retry waiting")
+
+        reason.fill("a test order")
+        assert not enter_submits(page, reason)
+        page.reload()
+        reason.fill("a test order")
+        page.get_by_role("button", name="Discard").click()
+        expect(page.locator("form.act button")).to_contain_text(f"1 of events/{GROUP}")
+        confirm_twice(page)
+        expect(page.locator(".lead .state")).to_have_text("Done")
+        page.go_back()
+        expect(page.get_by_role("heading", level=1)).to_have_text("Consumers")
 
 
 def test_long_and_short_names_fit_on_each_page(browser, running, orders):
