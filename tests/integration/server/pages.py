@@ -20,8 +20,8 @@ def trigger_live_update(page: Page) -> None:
     expect(page.locator("body[data-drawn]")).to_be_attached()
 
 
-def confirm_twice(page: Page) -> None:
-    """Double-click a preview's button with 300 ms of latency, so that both clicks are sent."""
+def double_click_confirmation(page: Page) -> int:
+    """Double-click a preview's button with 300 ms of latency, and return how often it was sent."""
     page.wait_for_load_state()
     button = page.locator("form.act button.main")
     button.scroll_into_view_if_needed()
@@ -36,7 +36,14 @@ def confirm_twice(page: Page) -> None:
     page.mouse.dblclick(box["x"] + 5, box["y"] + 5, delay=50)
     expect(page.get_by_role("link", name="Back without changes")).to_have_count(0)
     network.detach()
-    assert methods.count("POST") == 2
+    return methods.count("POST")
+
+
+def confirm_twice(page: Page) -> None:
+    """Send a confirmation twice, as a double click does in a browser without scripts."""
+    page.wait_for_load_state()
+    page.evaluate("""addEventListener("submit", (event) => event.stopPropagation(), true)""")
+    assert double_click_confirmation(page) == 2
 
 
 def enter_submits(page: Page, field: Locator) -> bool:

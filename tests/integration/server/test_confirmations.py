@@ -21,7 +21,12 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.saga.core.service import ServiceIdentity
 from syncpoint.saga.journal.schedules import Schedule, ScheduleRecord, write_record
-from tests.integration.server.pages import confirm_twice, enter_submits, start_session
+from tests.integration.server.pages import (
+    confirm_twice,
+    double_click_confirmation,
+    enter_submits,
+    start_session,
+)
 from tests.support.browser import browser, open_page
 from tests.support.coordinator.demo_databases import service
 from tests.support.layout import OVERFLOW
@@ -144,6 +149,14 @@ def test_double_click_acts_once_and_a_new_preview_acts_again(page, directory, au
             assert len(list_outcomes(audit, f"{verb.lower()}-schedule", "nightly")) == count
             page.get_by_role("link", name="Back").click()
             expect(page.locator(".lead .state")).to_have_text(state)
+
+
+def test_double_click_is_sent_once_so_that_no_other_replica_gets_it(page, directory):
+    declare_schedule(directory, "hourly")
+    page.goto("/schedules/hourly")
+    preview(page, "Pause")
+    assert double_click_confirmation(page) == 1
+    expect(page.locator(".lead .state")).to_have_text("Done")
 
 
 def test_another_user_does_not_get_the_result(page, browser, running, directory):
