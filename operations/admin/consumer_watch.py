@@ -19,12 +19,14 @@ from msgspec.structs import replace
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.statistics.consumers import GroupStatus, PartitionStatus
 from syncpoint.coordinator.engine.statistics.stats import DueWork
+from syncpoint.coordinator.errors import ConfigurationError
 
 from .due import get_outbox, read_or_explain
 
 if TYPE_CHECKING:
     from syncpoint.participants.kafka import Kafka
 
+NOT_READ = "they have not been read yet"
 STANDSTILL_SECONDS = 3.0
 """How long a partition must not advance before an old timestamp makes it overdue."""
 AGE_PRECISION = 0.02
@@ -42,6 +44,7 @@ class ConsumerWatch:
         self.unreadable: dict[str, str] = {}
         """Why a participant's groups are unknown, by its name."""
         self._oldest_errors: dict[str, dict[str, str]] = {}
+        self._denied: set[str] = set()
 
     @property
     def outboxes(self) -> dict[str, Kafka]:
@@ -61,6 +64,17 @@ class ConsumerWatch:
     def get_oldest_error(self, group: GroupStatus) -> str:
         """Return the error class of a group's oldest dead letter, or "" if it has none."""
         return self._oldest_errors[group.participant].get(group.group, "")
+
+    def explain_unknown(self, participant: str) -> str:
+        """Return why a participant's groups are not current, or "".
+
+        A daemon needs no access to the tables, so one that never had it reports nothing.
+        """
+        if participant in self._groups:
+            return self.unreadable.get(participant, "")
+        if participant in self._denied or participant not in self.outboxes:
+            return ""
+        return self.unreadable.get(participant, NOT_READ)
 
     async def measure(self) -> None:
         """Read all groups again."""
@@ -88,7 +102,11 @@ class ConsumerWatch:
     async def _read(self, events: Kafka) -> list[DueWork]:
         from syncpoint.participants.kafka.consumer import status  # needs aiokafka
 
-        found = await status.read_groups(events)
+        try:
+            found = await status.read_groups(events)
+        except ConfigurationError:
+            self._denied.add(events.name)
+            raise
         self._oldest_errors[events.name] = {
             group.group: letter.error_type
             for group in found

@@ -130,7 +130,7 @@ async def find_waiters(
     report.unknown |= dict.fromkeys(sorted(foreign), "that name means another resource here")
     report.blockers_unknown |= report.unknown if flights else {}
     sessions = [session for session in sessions if session.branch not in snapshot.foreign]
-    for name in sorted(set(located)):
+    for name in sorted(set(located) - snapshot.unreachable.keys()):  # it may hang
         prepared = [branch for branch in held if branch.participant == name]
         running = [session for session in sessions if session.participant == name]
         await _query_participant(engine, name, prepared, running, owners, report)
@@ -383,7 +383,7 @@ async def describe_transaction(
     }
     engine = coordinator._require_engine()
     waiting = await find_waiters(engine, view, snapshot)
-    holdings = await _query_branch_states(engine, branches.values())
+    holdings = await _query_branch_states(engine, branches.values(), snapshot.unreachable)
     reports = ParticipantReports(waiting, holdings, await _describe_cycle(engine, view, snapshot))
     # Abort is not presumed for a prepared branch older than the log's horizon.
     forgotten = (
@@ -450,13 +450,16 @@ async def _describe_cycle(
 
 
 async def _query_branch_states(
-    engine: TransactionEngine, branches: Collection[Branch]
+    engine: TransactionEngine, branches: Collection[Branch], unreachable: Mapping[str, str]
 ) -> BranchStateReport:
     report = BranchStateReport()
     names = {branch.participant for branch in branches} & engine.participants.keys()
     for name in sorted(names):
         participant = engine.participants[name]
         if not isinstance(participant, BranchStateReporter):
+            continue
+        if name in unreachable:  # it may hang
+            report.unknown[name] = unreachable[name]
             continue
         try:
             holdings = await participant.holdings([b for b in branches if b.participant == name])

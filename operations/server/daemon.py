@@ -103,6 +103,7 @@ async def run(
             health.unready_reason = "it is stopping"
             # asyncio still reports the exception of a task that has failed earlier.
             await stop_tasks(each for each in background if not each.done())
+            await context.checks.stop()
             if lra is not None:
                 await lra.stop()
             await context.audit.publish_changes()  # the state directory may not outlive the daemon

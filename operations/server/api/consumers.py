@@ -134,6 +134,9 @@ async def list_consumers(
         if query.name in ("", group.name)
     ]
     if query.name and not (views or reports or watch.unreadable):
+        if problem := watch.explain_unknown(query.name.partition("/")[0]):
+            detail = f"the consumer groups are unknown: {problem}"
+            raise HTTPProblem(503, detail, "try again once that is fixed")
         detail = f"there is no consumer group {query.name:.200}"
         raise HTTPProblem(404, detail, "check the list of consumers")
     if not (query.name and views):

@@ -5,6 +5,7 @@ Both use these functions, so that they validate, redact and audit in the same wa
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar
@@ -27,6 +28,7 @@ from ...admin.bulk import (
 from ..access.authorization import require_principal
 from ..access.tokens import Principal, Role
 from ..errors import HTTPProblem
+from ..monitor.sources import SourceKind, find_cause, wait_unless_failed
 from .endpoints import ActionEndpoint, APIContext, QueryEndpoint
 from .schemas import ActionResult, redact
 from .starts import StartSagaRequest
@@ -49,7 +51,8 @@ async def run_query(
     handler = query_endpoint.handler
     if not is_operator and query_endpoint.reader_handler:
         handler = query_endpoint.reader_handler
-    result = await _await_or_503(context, handler(context, _target(request), params))
+    pending = _await_or_503(context, handler(context, _target(request), params))
+    result = await _await_unless_failed(context, pending, query_endpoint.waits_for)
     if not is_operator:
         result = redact(result)
     return result, params
@@ -174,6 +177,24 @@ def get_query_params(request: Request) -> dict[str, str]:
 
 def _target(request: Request) -> str:
     return str(request.path_params.get("target", ""))
+
+
+async def _await_unless_failed(
+    context: APIContext, awaitable: Awaitable[T], kind: SourceKind | None
+) -> T:
+    """Await a query, but end it with HTTP 503 if it waits while a source of this kind fails."""
+    if kind is None:
+        return await awaitable
+    task = asyncio.ensure_future(awaitable)
+    try:
+        if failed := await wait_unless_failed(
+            task, lambda: find_cause(context.list_sources(), kind)
+        ):
+            detail = f"no current data from {failed.name}: {failed.problem}"
+            raise HTTPProblem(503, detail, "try again once that is fixed")
+        return task.result()
+    finally:
+        task.cancel()
 
 
 async def _await_or_503(context: APIContext, awaitable: Awaitable[T]) -> T:

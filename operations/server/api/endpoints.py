@@ -22,15 +22,17 @@ from ..audit import AuditLog, AuditPage
 from ..errors import HTTPProblem
 from ..health import HealthMonitor
 from ..monitor.poller import ClusterPoller
+from ..monitor.sources import Source, SourceKind, list_sources
 from ..shared_audit import DaemonAuditLog
 from . import schemas, starts
 from .attention import list_attention_items
+from .checks import CheckCache
 from .consumers import ConsumerList, ConsumerQuery, list_consumers
 from .dead_letter_actions import DeadLetterRequest, DeadLetterResult, act_on_dead_letters
 from .dead_letters import DeadLetterQuery, DeadLetterResponse, show_dead_letter
 from .locks import free_lock, list_locks, show_lock
 from .members import list_members, send_drain_order, show_member
-from .overview import CheckCache, build_overview
+from .overview import build_overview, list_participants
 from .saga_outbox import discard_rows, explain_missing_saga
 from .sagas import (
     BulkSagaRequest,
@@ -71,8 +73,12 @@ class APIContext:
         self.health = health
         self.audit = DaemonAuditLog(audit.path, lambda: coordinator._require_engine().log)
         self.poller = ClusterPoller(coordinator)
-        self.checks = CheckCache(coordinator, self.poller)
+        self.checks = CheckCache(coordinator, self.list_sources)
         self.actions = TransactionActions(coordinator, self.poller)
+
+    def list_sources(self) -> list[Source]:
+        """Return the state of everything that the daemon reads."""
+        return list_sources(self.coordinator, self.poller, self.health.unready_reason)
 
 
 class EmptyQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -109,6 +115,8 @@ class QueryEndpoint(msgspec.Struct, frozen=True):
     `name` is its template name and operation id. The handler receives the `target` path parameter.
     `page_defaults` are the query parameters in which the page differs from the API.
     `reader_handler` replaces the handler for roles that may not see application data.
+    `waits_for` is the kind of source without which the handler may not return. While one fails, the
+    request ends with status 503. None means that the handler limits its own waits.
     """
 
     path: str
@@ -120,6 +128,7 @@ class QueryEndpoint(msgspec.Struct, frozen=True):
     role: Role = Role.READER
     page_defaults: dict[str, str] = {}
     reader_handler: Callable[[APIContext, str, Any], Awaitable[Any]] | None = None
+    waits_for: SourceKind | None = SourceKind.LOG
 
 
 class ActionEndpoint(msgspec.Struct, frozen=True):
@@ -174,7 +183,10 @@ async def _transaction(
 async def _participants(
     context: APIContext, target: str, request: EmptyQuery
 ) -> schemas.CheckReportResponse:
-    return await context.checks.get_report()
+    def list_statuses() -> list[schemas.ParticipantSummary]:
+        return list_participants(context.coordinator, context.poller.latest, context.list_sources())
+
+    return await context.checks.get_report(list_statuses)
 
 
 async def _consumers(context: APIContext, target: str, request: ConsumerQuery) -> ConsumerList:
@@ -352,6 +364,7 @@ QUERY_ENDPOINTS = (
         ConsumerList,
         _consumers,
         reader_handler=_consumers_for_reader,
+        waits_for=SourceKind.DEAD_LETTERS,
     ),
     QueryEndpoint(
         "/consumers/dead-letter",
@@ -361,6 +374,7 @@ QUERY_ENDPOINTS = (
         DeadLetterResponse,
         _dead_letter,
         reader_handler=_dead_letter_for_reader,
+        waits_for=SourceKind.DEAD_LETTERS,
     ),
     QueryEndpoint(
         "/participants",
@@ -369,6 +383,7 @@ QUERY_ENDPOINTS = (
         EmptyQuery,
         schemas.CheckReportResponse,
         _participants,
+        waits_for=None,
     ),
     QueryEndpoint(
         "/members", "members", "Live coordinators", EmptyQuery, schemas.MemberList, _members
@@ -408,6 +423,7 @@ QUERY_ENDPOINTS = (
         _audit,
         page_defaults={"limit": "100", "whole_actions": "true"},
         reader_handler=_audit_for_reader,
+        waits_for=None,
     ),
 )
 

@@ -11,6 +11,7 @@ import msgspec
 from syncpoint.coordinator.version import RELEASE
 
 from ..monitor.poller import ChangeEvent
+from ..monitor.sources import Source
 from .endpoints import (
     ACTION_ENDPOINTS,
     QUERY_ENDPOINTS,
@@ -19,6 +20,8 @@ from .endpoints import (
 )
 
 REF_TEMPLATE = "#/components/schemas/{name}"
+FAILED_SOURCES = "failed_sources"
+"""The field that any answer to a query has while some source is not current."""
 
 
 class ProblemDetails(msgspec.Struct, frozen=True):
@@ -67,10 +70,13 @@ def _path(prefix: str, path: str) -> str:
 def _schemas() -> tuple[dict[type[Any], dict[str, Any]], dict[str, Any]]:
     """Return the reference to each type's schema, and the schemas by name."""
     endpoints: list[QueryEndpoint | ActionEndpoint] = [*QUERY_ENDPOINTS, *ACTION_ENDPOINTS]
-    types: list[type[Any]] = [ProblemDetails, ChangeEvent]
+    types: list[type[Any]] = [ProblemDetails, ChangeEvent, Source]
     types += [endpoint.response_type for endpoint in endpoints]
     types += [endpoint.request_type for endpoint in endpoints]
     references, schemas = msgspec.json.schema_components(types, ref_template=REF_TEMPLATE)
+    failed = {"type": "array", "items": references[types.index(Source)]}
+    for kind in (ProblemDetails, *(endpoint.response_type for endpoint in QUERY_ENDPOINTS)):
+        schemas[kind.__name__]["properties"][FAILED_SOURCES] = failed
     for action in ACTION_ENDPOINTS:
         for key in action.filters:
             fields = schemas[action.request_type.__name__]["properties"]

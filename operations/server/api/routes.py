@@ -31,7 +31,7 @@ from .dispatch import (
     run_query,
 )
 from .endpoints import ACTION_ENDPOINTS, QUERY_ENDPOINTS, ActionEndpoint, APIContext, QueryEndpoint
-from .openapi import build_openapi_document
+from .openapi import FAILED_SOURCES, build_openapi_document
 
 API_PREFIX = "/api/v1"
 
@@ -73,7 +73,17 @@ def _json_query_handler(
     context: APIContext, query_endpoint: QueryEndpoint
 ) -> Callable[[Request], Any]:
     async def endpoint(request: Request) -> Response:
-        return _json_response((await run_query(context, query_endpoint, request))[0])
+        def report_failed() -> dict[str, object]:
+            failed = [source for source in context.list_sources() if source.problem]
+            return {FAILED_SOURCES: failed} if failed else {}
+
+        try:
+            result, _ = await run_query(context, query_endpoint, request)
+        except HTTPProblem as problem:
+            problem.extensions |= report_failed()
+            raise
+        failed = report_failed()
+        return _json_response(msgspec.to_builtins(result) | failed if failed else result)
 
     return endpoint
 

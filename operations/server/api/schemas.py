@@ -35,6 +35,7 @@ from ...admin.sagas import SagaView
 from ...admin.transaction_views import BranchView, TransactionViewState
 from ..access.tokens import Role
 from ..monitor.history import TimeBucket
+from ..monitor.sources import Source
 from ..monitor.timelines import TimelineEvent
 from ..monitor.undone import UndoneSagas
 from .saga_overview import FailingSaga, SagaOverview
@@ -176,8 +177,9 @@ class ServiceSummary(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ParticipantSummary(msgspec.Struct, frozen=True, kw_only=True):
-    """The last known status of a participant. `why_away` is empty while it is reachable.
+    """The last known status of a participant. `why_away` is why it is unreachable.
 
+    `reachable` is null while that is unknown, because the log cannot be read.
     `in_doubt` counts in-doubt transactions with an unresolved branch there, and `oldest_seconds` is
     the age of the oldest.
     """
@@ -189,6 +191,7 @@ class ParticipantSummary(msgspec.Struct, frozen=True, kw_only=True):
     oldest_seconds: float | None
     slots_used: int | None
     slots: int | None
+    reachable: bool | None = None
 
 
 class MemberWorkState(StrEnum):
@@ -260,7 +263,7 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
     first those that need attention, then in-doubt ones, then in-flight ones. `stale` is why the
     data is not current, or empty. `unreachable` names the participants whose branches it lacks.
     `due` has an entry for each schedule and outbox, and for each function that has sagas due.
-    A consumer group has two, for its lag and its dead letters.
+    A consumer group has two, for its lag and its dead letters. `sources` has the age of all this.
     """
 
     cluster: str
@@ -283,6 +286,7 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
     groups: Sequence[AttentionGroup] = ()
     due: Sequence[DueWork] = ()
     services: Sequence[ServiceSummary] = ()
+    sources: Sequence[Source] = ()
 
 
 class CheckResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -294,12 +298,16 @@ class CheckResponse(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CheckReportResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """Configuration findings for the log, then the participants, as of `checked_ms`."""
+    """Configuration findings for the log, then the participants, as of `checked_ms`.
+
+    If `is_pending`, the checks wait for a server that does not respond, and nothing is known.
+    """
 
     checked_ms: int
     must_change: int
     notes: int
     checked: Sequence[CheckResponse]
+    is_pending: bool = False
 
 
 class LockList(msgspec.Struct, frozen=True):

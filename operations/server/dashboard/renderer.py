@@ -55,6 +55,7 @@ from ..api.overview import build_overview
 from ..api.schemas import ActionResult, Overview
 from ..audit_rows import build_rows
 from ..errors import HTTPProblem
+from ..monitor.sources import DECISION_LOG
 from .branches import describe_branch
 from .buttons import label_confirmation
 from .charts import HEIGHT, WIDTH, build_charts
@@ -103,6 +104,7 @@ class Dashboard:
         }
         self._templates.globals |= {
             "now_ms": now_ms,
+            "decision_log": DECISION_LOG,
             "format_command": format_command,
             "label_saga": lambda saga: context.poller.latest.services.label_saga(saga),
             "find_last_failure": find_last_failure,
@@ -126,6 +128,14 @@ class Dashboard:
     def render_query(self, request: Request, name: str, result: object, query: object) -> Response:
         """Render the page `name` for a query and its result."""
         return self._render(request, f"{name}.html", found=result, asked=query)
+
+    def render_unavailable(self, request: Request, summary: str, problem: HTTPProblem) -> Response:
+        """Render the usual layout for a query whose source has failed. It reloads like any page."""
+        values = {"summary": summary, "problem": problem}
+        response = self._render(request, "unavailable.html", found=None, **values)
+        response.status_code = problem.status
+        response.headers.update(problem.headers)
+        return response
 
     def render_action(
         self,
@@ -213,6 +223,7 @@ class Dashboard:
             root=root,
             path=path,
             status=status,
+            failed={source.name: source for source in status.sources if source.problem},
             can_leave=principal.auth_method == "session",
             **values,
         )

@@ -83,7 +83,12 @@ def _page_handler(
         if BACK in request.query_params:
             return await _lead_back(context, query_endpoint, request)
         defaults = query_endpoint.page_defaults
-        result, params = await run_query(context, query_endpoint, request, **defaults)
+        try:
+            result, params = await run_query(context, query_endpoint, request, **defaults)
+        except HTTPProblem as problem:
+            if problem.status != 503:
+                raise
+            return dashboard.render_unavailable(request, query_endpoint.summary, problem)
         if isinstance(result, SearchResult) and result.only_page:
             return RedirectResponse(f"{get_root_path(request)}{result.only_page}", 303)
         return dashboard.render_query(request, query_endpoint.name, result, params)

@@ -10,7 +10,7 @@ from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from syncpoint import Coordinator
-from syncpoint._operations.server.api.overview import CheckCache
+from syncpoint._operations.server.api.checks import CheckCache
 from syncpoint.coordinator.participant import Level
 from syncpoint.kafka import Kafka
 from syncpoint.participants.kafka.diagnostics.consumers import check_consumer_tables
@@ -93,7 +93,7 @@ async def test_checks_of_a_starting_daemon_leave_its_participants_open(stock_dat
     opening = asyncio.create_task(coordinator.open())
     try:
         await until(lambda: shop._manager is not None)
-        await CheckCache(coordinator, poller=None)._run_checks()
+        await CheckCache(coordinator, sources=list)._run_checks()
         assert shop._manager is not None
     finally:
         checked.set()

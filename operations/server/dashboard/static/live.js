@@ -38,7 +38,64 @@ setInterval(() => {
   if (Date.now() - latest >= (pending === "slow" ? 3000 : 900)) change();
 }, 1000);
 
+// A page knows its own age. Once it cannot be reloaded, it withdraws every claim that all is well.
+// The next reload restores them.
+const MAX_AGE = 20_000;  // twice the interval of reloads
+let loaded = Date.now();
+
+function replaceText(selector, text) {
+  for (const each of document.querySelectorAll(selector)) each.textContent = text;
+}
+
+function markOutdated() {
+  document.getElementById("live").classList.add("outdated");
+  for (const claim of document.querySelectorAll("[data-claim].finished")) {
+    claim.classList.replace("finished", "undone");
+    claim.textContent = "unknown";
+  }
+  replaceText(".verdict.good span:last-child, .empty:not(#unavailable) p", "The current state could not be read.");
+  replaceText(".empty h2", "Unknown");
+  for (const count of document.querySelectorAll("main :is(b, small, td)")) {
+    if (count.textContent === "0") count.textContent = "?";
+  }
+}
+
+function reportLostDaemon() {
+  const problem = document.getElementById("problem");
+  if (problem.querySelector(".lost")) return;
+  const line = document.createElement("p");
+  line.className = "lost";
+  const time = new Date(loaded).toISOString().slice(0, 19).replace("T", " ");
+  line.textContent = `The daemon does not respond. This page was last read at ${time} UTC.`;
+  problem.replaceChildren(line);
+  for (const each of document.querySelectorAll(".alert.source")) each.remove();  // now unknown too
+  markOutdated();
+}
+
+const isLive = document.getElementById("live").hasAttribute("hx-get");
+let answered = loaded;
+document.addEventListener("htmx:finally:request", (event) => {
+  const response = event.detail.ctx.response;
+  if (response?.status < 400) {
+    loaded = answered = Date.now();
+  } else if (response && event.detail.ctx.text?.includes('id="problem"')) {
+    answered = Date.now();
+    markOutdated();
+  } else {  // no answer, or that of a proxy
+    reportLostDaemon();
+  }
+});
+setInterval(() => {
+  if (isLive && !document.hidden && Date.now() - answered > MAX_AGE) reportLostDaemon();
+}, 1000);
+document.addEventListener("visibilitychange", () => {
+  if (document.hidden || Date.now() - answered < MAX_AGE / 2) return;
+  answered = Date.now() - MAX_AGE / 2;  // a hidden tab's timers are slow, so allow for one reload
+  change();
+});
+
 function receive(message) {
+  if (message === "no") change();  // the reload shows whether the daemon is gone
   if (message === "changed") change();
   else if (message !== "ask") document.documentElement.dataset.live = message;
   else if (listens) tabs.postMessage(document.documentElement.dataset.live);

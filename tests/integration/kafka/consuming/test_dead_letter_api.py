@@ -327,5 +327,5 @@ async def test_locked_table_delays_only_its_own_pages(console, orders, monkeypat
         assert (await console.get("/api/v1/consumers")).status_code == 503
         monkeypatch.setattr(due, "READ_TIMEOUT", 0.1)  # timing: it never completes
         await console.measure()
-        assert "groups of events could not be read" in (await console.get("/needs")).text
+        assert "dead letters of events could not be checked" in (await console.get("/needs")).text
     await hung
