@@ -69,8 +69,9 @@ def _report_privileges(missing: Sequence[str]) -> Finding:
         f"the role lacks {', '.join(missing)} on syncpoint_saga_outbox; enqueueing needs INSERT, "
         "and a worker needs SELECT, UPDATE and DELETE"
     )
-    fix = "run the grants that `syncpoint schema --role ROLE` prints"
-    return Finding(_SUBJECT, Level.NOTE, message, fix)
+    return Finding(
+        _SUBJECT, Level.NOTE, message, "run the grants that `syncpoint schema --role ROLE` prints"
+    )
 
 
 def _check_rows(rows: Sequence[WaitingSagaRow], overdue_after: float) -> Iterator[Finding]:
@@ -82,8 +83,12 @@ def _check_rows(rows: Sequence[WaitingSagaRow], overdue_after: float) -> Iterato
         yield Finding(_SUBJECT, Level.NOTE, message, advise(overdue))
     if held := [row for row in rows if row.problem]:
         message = f"workers could not move {_count(held)}; saga {held[0].saga}: {held[0].problem}"
-        fix = "fix the cause, or delete a saga's held rows with `syncpoint sagas discard`"
-        yield Finding(_SUBJECT, Level.NOTE, message, fix)
+        yield Finding(
+            _SUBJECT,
+            Level.NOTE,
+            message,
+            "fix the cause, or delete a saga's held rows with `syncpoint sagas discard`",
+        )
 
 
 def _count(rows: Sequence[WaitingSagaRow]) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import inspect
 import pkgutil
 import re
@@ -12,6 +13,7 @@ from importlib import import_module
 from typing import Any, get_overloads
 
 from docgen.api import API_PAGES, NOT_INSTANTIATED, PARTICIPANT_METHODS
+from syncpoint.django.project import Project
 from tests.repository.docs.pages import DOCS, ROOT
 from tests.repository.sources import PRODUCT, python_files
 from tests.support.hidden_members import list_hidden_members
@@ -135,6 +137,8 @@ def test_manual_imports_only_from_public_modules() -> None:
         for name in re.findall(r"\w+", re.sub(r" as \w+", "", names))
     }
     assert paths
+    # The Django app creates these on import, so they are not in `__all__`.
+    paths -= {f"syncpoint.django.{field.name}" for field in dataclasses.fields(Project)}
     assert paths - exports().keys() - set(MODULES) - OLDER_PATHS - OLDER_FUNCTIONS == set()
 
 
