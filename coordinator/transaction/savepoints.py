@@ -40,14 +40,14 @@ class SavepointLedger:
 
     is_used = False
     """False until the first savepoint. Earlier work need not be noted."""
-    rollbacks = 0
-    """The number of rollbacks to a savepoint so far."""
     _mismatch: _Work | None = None
     """The first work that no open savepoint can correct."""
 
     def __init__(self) -> None:
         self._open: list[Savepoint] = []
         self._lock = threading.Lock()
+        self.rollbacks: dict[str, int] = {}
+        """The number of rollbacks to a savepoint so far, by database."""
         self._mismatched_calls: dict[_Work, None] = {}
         """Like `_mismatch`, for the calls of functions that may only read."""
         self.inspectors: dict[str, ref[FunctionInspector]] = {}
@@ -83,7 +83,7 @@ class SavepointLedger:
     def roll_back(self, database: str, name: str, *, stays_open: bool) -> None:
         """Record ROLLBACK TO SAVEPOINT. With `stays_open`, a new block begins under that name."""
         with self._lock:
-            self.rollbacks += 1
+            self.rollbacks[database] = self.rollbacks.get(database, 0) + 1
             if (index := self._unwind(database, name)) is None:
                 return
             has_block = self._open[index].has_block
@@ -95,7 +95,7 @@ class SavepointLedger:
     def withdraw(self, database: str, name: str) -> None:
         """Record a rollback whose sender has made sure that it undoes only its own work."""
         with self._lock:
-            self.rollbacks += 1
+            self.rollbacks[database] = self.rollbacks.get(database, 0) + 1
             if (index := self._unwind(database, name)) is not None:
                 for each in self._open[index:]:
                     each.work = {work: None for work in each.work if work.database != database}

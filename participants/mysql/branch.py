@@ -271,13 +271,12 @@ class MySQLBranch:
         def is_wanted() -> bool:
             return self._running is None and not session.lock.locked()
 
-        def report(statement: str) -> None:
-            self._note_sql(statement)
-            if self._call_tables is not None:
+        def announce(statement: str) -> None:
+            if self._call_tables is not None:  # one that fails may have read them too
                 self._note_tables(statement)
 
         if self.is_active:  # otherwise the callback might never run
-            hook = QueryHook(session.connection, is_wanted, report)
+            hook = QueryHook(session.connection, is_wanted, announce, self._note_sql)
             self.transaction.after_end(lambda _: hook.remove(), first=True)
 
     def _give_back(self, session: ServerSession) -> None:

@@ -10,14 +10,20 @@ from typing import Any
 class QueryHook:
     """Takes the place of a connection's `query` method, through which every cursor executes.
 
-    `report` receives the text of each statement that succeeds, if `is_wanted` when it is sent.
+    If `is_wanted`, `announce` receives the text of each statement before it is sent, and `report`
+    after it has succeeded.
     """
 
     def __init__(
-        self, connection: Any, is_wanted: Callable[[], bool], report: Callable[[str], None]
+        self,
+        connection: Any,
+        is_wanted: Callable[[], bool],
+        announce: Callable[[str], None],
+        report: Callable[[str], None],
     ) -> None:
         self._connection = connection
         self._is_wanted = is_wanted
+        self._announce = announce
         self._report = report
         self._query = connection.query
         self._is_inherited = "query" not in vars(connection)
@@ -34,6 +40,7 @@ class QueryHook:
         if not self._is_wanted():
             return self._query(sql, *args, **options)
         text = sql if isinstance(sql, str) else sql.decode("latin-1")
+        self._announce(text)
         result = self._query(sql, *args, **options)
         if isawaitable(result):
             return self._report_after(result, text)

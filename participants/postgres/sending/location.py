@@ -23,6 +23,7 @@ from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.runtime.loop_thread import LoopThread
 from syncpoint.coordinator.schema.interface import SchemaTarget
 
+from ..sql.row_changes import CATALOG_QUERY
 from .table import Insert, OutboxTable
 
 _Execute = Callable[[str, Sequence[Any]], Any]
@@ -88,7 +89,7 @@ SELECT {_SERVER} AS server, {_DATABASE} AS database, {self._oid}::bigint AS tabl
         count = await target.execute((statement + clause, values)) if clause else 0
         while count <= 0:
             # Applications often have codecs for `bigint`, `text` and `json`.
-            query = f"SELECT to_json(found)::varchar FROM ({self._query}) AS found"
+            query = f"{CATALOG_QUERY}SELECT to_json(found)::varchar FROM ({self._query}) AS found"
             (text,) = await target.fetch_row(query)
             found = msgspec.json.decode(text, type=TableIdentity)
             condition = self._build_condition(found)

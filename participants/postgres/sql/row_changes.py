@@ -9,9 +9,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from itertools import pairwise
 
 from syncpoint.coordinator.runtime.log_setup import get_sqlstate
 
+from ...sql_scanner import CONTROLS, cache_by_text, split_statements
+
+CATALOG_QUERY = "/* syncpoint: catalogs */ "
+"""Begins a query of Syncpoint's own in a branch, which reads none of the application's tables."""
 _NAME = r'(?:"[^"]+"|[\w$]+)'
 _CHANGE = re.compile(
     r"(?:\s|--[^\n]*|/\*.*?\*/)*+"
@@ -19,14 +24,16 @@ _CHANGE = re.compile(
     rf"(?P<table>{_NAME}(?:\.{_NAME})?)",
     re.IGNORECASE | re.DOTALL,
 )
-_QUERY = re.compile(r"\bSELECT\b", re.IGNORECASE)
+_SOURCES = ("from", "using", "table")
+"""The keywords with which a write names a table that it reads."""
 _FOREIGN_KEY_VIOLATION = "23503"
 _CHECKED_TABLE = re.compile(r' table "([^"]+)"\.\s*\Z')
 """The end of that error's detail, if the server's messages are in English."""
 _WITHOUT_HIDDEN_READS = ("22", "23", "25P02")
 """Invalid data, the other constraints, and a statement after an earlier error.
 
-A constraint that conflicts with an earlier call's row waits for it, and is reported as a deadlock.
+A unique key that conflicts with an earlier call's row waits for it, and is reported as a deadlock.
+A check does not wait. It is still no read, so that a loop of calls can change different rows.
 """
 
 
@@ -76,7 +83,7 @@ class RowChanges:
 
     def _note_query(self, statement: str) -> None:
         if self._follows_call and not self.may_have_read_any:
-            self.may_have_read_any = _QUERY.search(statement) is not None
+            self.may_have_read_any = _may_read(statement)
 
     def list_inserted(self, written: Iterable[str]) -> list[str]:
         """Return the written tables with new rows, unless the call first looked for old ones."""
@@ -97,6 +104,49 @@ class RowChanges:
             for table in written
             if _is_among(table, self._missed) and not _is_among(table, self._inserted)
         ]
+
+
+def _may_read(text: str) -> bool:
+    """Return False if the text only controls its session, or writes without a source table."""
+    if text.startswith(CATALOG_QUERY):
+        return False
+    if (match := _CHANGE.match(text)) is not None:
+        if _normalize(match["table"]).rpartition(".")[2].startswith("syncpoint_"):
+            return False
+        rest = text[match.end() :].rstrip("; \n").lower()
+        if not any(word in rest for word in (";", "stdout", *_SOURCES)):
+            return False  # saves the scan of a large INSERT
+    return _has_reading_statement(text)
+
+
+@cache_by_text
+def _has_reading_statement(text: str, /) -> bool:
+    statements = split_statements(text, "postgresql", standard_strings=True)
+    return any(map(_is_reading, statements))
+
+
+def _is_reading(tokens: list[str]) -> bool:
+    match tokens:
+        case ["copy", *rest]:
+            return "stdin" not in rest
+        case ["delete", "from", *rest] | ["insert" | "update", *rest]:
+            return _has_source(rest)
+    return bool(tokens) and tokens[0] not in CONTROLS
+
+
+def _has_source(tokens: list[str]) -> bool:
+    """Ignore the FROM in `IS DISTINCT FROM`, and in a function such as `extract`."""
+    is_query = [True]  # for the statement and each open parenthesis
+    for before, token in pairwise(tokens):
+        if token == "(":
+            is_query.append(False)
+        elif token == ")" and len(is_query) > 1:
+            is_query.pop()
+        elif token in ("select", "table"):
+            is_query[-1] = True
+        if token in _SOURCES and is_query[-1] and before != "distinct":
+            return True
+    return False
 
 
 def _is_among(qualified: str, names: set[str]) -> bool:

@@ -199,7 +199,7 @@ class PostgresBranch:
                     if reply.succeeded:
                         self._note_tables(reply.rows[0][0], session.server_info)
                         ledger = self._context.savepoints
-                        rollbacks = 0 if ledger is None else ledger.rollbacks
+                        rollbacks = 0 if ledger is None else ledger.rollbacks.get(self._name, 0)
                         is_complete = rollbacks == len(self._locks_before_rollbacks)
         finally:
             if server_info is not None:

@@ -353,6 +353,34 @@ async def test_refusal_discards_its_enqueued_saga(log, database, second_database
     assert "ship-200" in row
 
 
+async def test_record_and_saga_before_a_failed_statement_are_no_reads(
+    log, database, second_database
+):
+    query(second_database, saga_outbox_table.DEFINITION.create_sql)
+    query(second_database, ORDERED_DEFINITION.create_sql)
+    events = Kafka("events", UNREACHABLE_BROKER, mode="outbox", outbox="ledger")
+    payments = Payments(log, second_database, events)
+    payments.app.add_exception_handler(psycopg.IntegrityError, lambda *_: Response(status_code=409))
+    sagas = Sagas(payments.coordinator, service="payments", run=False)
+
+    @sagas.saga
+    async def ship() -> None: ...
+
+    @payments.app.post("/open")
+    async def open_account():
+        connection = await payments.ledger.connection()
+        await ship.with_id("ship").using(connection).enqueue()
+        await events.send("accounts", b"opened")
+        await connection.execute("INSERT INTO account VALUES ('bob', -1)")
+
+    async with payments.coordinator, serving(payments.app) as url:
+        shop = Shop(log, (database, second_database), payments, url, refusals=[409])
+        async with shop.coordinator, shop.client, shop.coordinator.transaction():
+            await shop.call()
+            assert (await shop.client.post("/open")).status_code == 409
+        assert await shop.settled() == (100, 130)
+
+
 async def test_delegated_commit_leaves_out_refused_records(log, database, broker, topic):
     servers = broker.bootstrap_servers
     events = Kafka("events", servers, mode="prepared")

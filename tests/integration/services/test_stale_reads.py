@@ -155,9 +155,9 @@ class Cluster:
         coordinator = Coordinator(self.log, cluster="shop", participants=participants)
         return await self.stack.enter_async_context(coordinator)
 
-    async def serve(self, participant, run=None):
+    async def serve(self, participant, run=None, *others):
         """Start a process of a service, whose `run` executes a request's statements."""
-        coordinator = await self.open(participant)
+        coordinator = await self.open(participant, *others)
         app = FastAPI()
         app.add_middleware(TransactionMiddleware, coordinator=coordinator, secret=SECRET)
         app.add_exception_handler(psycopg.IntegrityError, lambda *_: Response(status_code=409))
@@ -335,6 +335,10 @@ async def test_declared_refusal_aborts_if_it_may_be_due_to_a_stale_read(cluster,
         ([SUM, DUPLICATE], HIDDEN),
         (["SAVEPOINT a", UPDATE, "ROLLBACK TO a"], "no row to update .* in table charge"),
         (["SAVEPOINT a", SUM, "ROLLBACK TO a"], HIDDEN),
+        (["TABLE charge", DUPLICATE], HIDDEN),
+        (["DO $$ BEGIN PERFORM FROM charge; END $$", DUPLICATE], HIDDEN),
+        (["UPDATE customer SET total = amount FROM charge", DUPLICATE], HIDDEN),
+        (["DELETE FROM customer USING charge WHERE total = amount", DUPLICATE], HIDDEN),
     ]:
         async with cluster.refused(message):
             await cluster.call(INSERT)
@@ -350,6 +354,8 @@ async def test_declared_refusal_that_needs_no_earlier_write_continues(cluster, l
         await cluster.call(SUM, INSERT)  # the writes of refused calls do not count
         await cluster.call(INSERT, DUPLICATE)
         await cluster.call("UPDATE customer SET total = 1 WHERE id = 0", DUPLICATE)
+        await cluster.call("INSERT INTO customer SELECT length('select one from these') / 21")
+        await cluster.call("UPDATE customer SET total = extract(day FROM now())", DUPLICATE)
         await cluster.call("SELECT * FROM customer", INSERT, status=409)
         await cluster.call(SUM, DUPLICATE, independent=True)
     assert await count_charges(ledger) == 1
@@ -446,6 +452,48 @@ async def test_failed_statement_is_no_refusal_if_it_may_have_missed_a_write(
     assert await count_charges(ledger) == 1
 
 
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+async def test_refusal_compares_the_reads_in_a_sessions_savepoint(cluster, ledger, driver):
+    engine = create_async_engine(sqlalchemy_url(ledger, driver))
+    cluster.stack.push_async_callback(engine.dispose)
+
+    async def run(statements):
+        async with AsyncSession(engine) as session, session.begin(), session.begin_nested():
+            for statement in statements:
+                with suppress(DBAPIError):
+                    await session.execute(text(statement))
+            if len(statements) > 1:
+                raise HTTPException(409)
+
+    participant = PostgreSQL("ledger", engine, auto_enlist="strict")
+    await cluster.connect(await cluster.serve(participant, run), refusals=[409])
+    for statements, message in [([SUM, INSERT], REFUSAL), ([SUM, DUPLICATE], HIDDEN)]:
+        async with cluster.refused(message):
+            await cluster.call(INSERT)
+            await cluster.call(*statements)
+    async with cluster.caller.transaction():
+        await cluster.call(INSERT)
+        assert (await cluster.call("SELECT * FROM customer", INSERT)).status_code == 409
+    assert await count_charges(ledger) == 1
+
+
+async def test_savepoint_in_another_database_hides_no_reads(cluster, ledger, database):
+    participant = PostgreSQL("ledger", ledger)
+    other = PostgreSQL("other", database)
+
+    async def run(statements):
+        for statement in statements:
+            await (await participant.connection()).execute(statement)
+        async with (await other.connection()).transaction(force_rollback=True):
+            pass
+
+    await cluster.connect(await cluster.serve(participant, run, other), refusals=[409])
+    async with cluster.caller.transaction():
+        await cluster.call(INSERT)
+        await cluster.call("SELECT * FROM customer", status=409)
+    assert await count_charges(ledger) == 1
+
+
 async def test_refusal_keeps_its_known_reads_beside_those_of_a_failed_statement(cluster, ledger):
     url = await cluster.serve(PostgreSQL("ledger", ledger))
     services = Services("downstream", url, secret=SECRET)
@@ -465,14 +513,22 @@ async def test_refusal_keeps_its_known_reads_beside_those_of_a_failed_statement(
         await cluster.call("INSERT INTO remark VALUES (5)", url=relay)
 
 
-async def test_refusal_on_mysql_frees_its_rows_and_compares_its_reads(cluster, mysql_database):
+@pytest.mark.parametrize("enlisted", [None, "aiomysql"])
+async def test_refusal_on_mysql_frees_its_rows_and_compares_its_reads(
+    cluster, mysql_database, enlisted
+):
     mysql_database.query("CREATE TABLE charge (id serial PRIMARY KEY, amount int)")
     participant = MySQL("ledger", mysql_database.url)
 
     async def run(statements):
+        if enlisted:
+            connection = await cluster.stack.enter_async_context(connect(enlisted, mysql_database))
+            await participant.enlist(connection)
+        else:
+            connection = await participant.connection()
         try:
             for statement in statements:
-                await execute(await participant.connection(), statement)
+                await execute(connection, statement)
         except pymysql.IntegrityError as error:
             raise HTTPException(409) from error
 
@@ -480,7 +536,7 @@ async def test_refusal_on_mysql_frees_its_rows_and_compares_its_reads(cluster, m
     insert = "INSERT INTO charge VALUES (100, 5)"
     async with cluster.refused(r"read table \w+\.charge, "):
         await cluster.call(INSERT)
-        await cluster.call(SUM, insert, insert)
+        await cluster.call(insert, f"INSERT INTO charge SELECT 100, ({SUM} WHERE id = 100)")
     async with cluster.caller.transaction():
         await cluster.call(INSERT)
         assert (await cluster.call(insert, status=409)).status_code == 409
