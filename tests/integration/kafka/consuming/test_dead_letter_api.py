@@ -205,6 +205,7 @@ async def test_page_masks_a_limited_amount_and_a_reload_continues(console, fetch
 async def test_equal_errors_are_grouped_and_each_traceback_is_read_once(console, orders, fetched):
     await console.add("no rate\nat offset %s", 2100)
     await console.add("no order %s", 30)
+    orders.query("UPDATE syncpoint_dead_letter SET error_type = 'Error' || id WHERE id > 2100")
     errors = (await console.read_group(2130))["errors"]
     assert [each["count"] for each in errors["groups"]] == [2100] + [1] * 19
     assert errors["omitted"] == 11
@@ -261,11 +262,13 @@ async def test_discard_applies_only_to_the_unchanged_letters_of_its_preview(cons
 
     for response, status in [
         (await console.post("discard"), 400),
+        (await console.post("discard", id=1, all=True), 400),
         (await console.post("discard", id=99), 404),
         (await console.post("discard", error=error, dry_run=False), 400),
         (await console.post("discard", error=error, dry_run=False, version="é"), 409),
         (await console.confirm("discard", preview, error=error, reason=""), 400),
         (await console.confirm("retry", preview, error=error), 409),
+        (await console.confirm("discard", preview, all=True), 409),
         (await console.confirm("discard", single, id=2), 409),
     ]:
         assert response.status_code == status, response.text
@@ -276,7 +279,7 @@ async def test_discard_applies_only_to_the_unchanged_letters_of_its_preview(cons
     assert list(read_dead_letters(orders)) == [2, 4, 5]
     outcome, start, *_ = entries = (await console.read("/audit", Role.READER))["entries"]
     assert (start["action"], start["reason"]) == ("discard-dead-letters", "fixed")
-    assert outcome["targets"] == ["1", "3"]
+    assert outcome["targets"] == [f"{id}: {orders.topic}/0 at offset {id}" for id in (1, 3)]
     assert "no rate" not in str(entries) and error not in str(entries)
 
 

@@ -13,6 +13,7 @@ from playwright.sync_api import expect
 from syncpoint._operations.cli import main
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint.participants.kafka.consumer.value_search import MAX_SCANNED_LETTERS
+from syncpoint.participants.kafka.outbox.consumer_tables import REQUEST_TABLE
 from tests.support.browser import browser, log_in, open_page
 from tests.support.coordinator.encryption import OLD_KEY, aes_codec
 from tests.support.layout import OVERFLOW
@@ -72,6 +73,20 @@ async def perform_retries(orders):
         await orders.expect(range(1, 33))
 
 
+def add_later_letters(orders, count):
+    orders.query(
+        "INSERT INTO syncpoint_dead_letter (participant, group_id, topic, partition, "
+        f"record_offset, value, error_type, error) SELECT 'events', '{orders.group}', "
+        f"'{orders.topic}', 0, 100 + n, 'Madrid', 'OSError', '' "
+        f"FROM generate_series(1, {count}) AS n"
+    )
+
+
+def confirm(page):
+    page.get_by_label("Reason").fill("fixed")
+    page.locator("form.act button.main").click()
+
+
 @pytest.fixture
 def running(request, orders, tmp_path):
     """A daemon without a payload codec. The parameter has the options of the consumer's process."""
@@ -98,7 +113,7 @@ def command(tmp_path, capsys):
 
 
 def test_errors_are_grouped_by_class_and_place(browser, running, orders, command):
-    token = running.token("ann", Role.OPERATOR)
+    token = running.token("ann", Role.RESOLVER)
     path = f"/consumers?name=events/{orders.group}"
     with open_page(browser, running.url) as page:
         log_in(page, token)
@@ -109,6 +124,13 @@ def test_errors_are_grouped_by_class_and_place(browser, running, orders, command
         expect(first).to_contain_text("oldest: order E-0 has no customer")
         page.set_viewport_size({"width": 360, "height": 800})
         assert page.evaluate(OVERFLOW) == 0
+
+        page.locator("#errors tr", has_text="KeyError").get_by_text("Discard").click()
+        confirm(page)
+        expect(page.locator("main")).to_contain_text("Discarded 1 of 1")
+        page.goto("/audit")
+        record = f'33: {orders.topic}/0 at offset 32 with key "<i>E-32-**********"'
+        expect(page.get_by_text(record)).to_be_visible()
 
     errors = running.get(f"/api/v1{path}", token).json()["errors"]["groups"]
     assert json.loads(command("consumers", "errors", orders.group, "--json"))["groups"] == errors
@@ -124,11 +146,13 @@ def test_retry_of_all_leaves_out_the_superseded_and_is_audited(browser, running,
         log_in(page, running.token("ann", Role.OPERATOR))
         page.goto(f"/consumers?name=events/{orders.group}")
         page.get_by_role("button", name="Retry all 33").click()
-        page.get_by_label("Reason").fill("fixed")
-        page.locator("form.act button.main").click()
+        expect(page.get_by_role("heading", level=1)).to_have_text("Retry 32 dead letters")
+        add_later_letters(orders, 1)
+        confirm(page)
         expect(page.locator("#retries")).to_contain_text("retry waiting")
         run_in_thread(perform_retries(orders))
-        assert orders.query("SELECT record_offset FROM syncpoint_dead_letter") == [(0,)]
+        assert orders.query("SELECT id FROM syncpoint_dead_letter ORDER BY id") == [(1,), (34,)]
+        assert not orders.query(f"SELECT FROM {REQUEST_TABLE} WHERE letter_id = 34")
 
         page.goto("/audit")
         page.locator("summary", has_text="affected").click()
@@ -156,10 +180,6 @@ def test_search_finds_letters_with_encoded_errors(browser, running, orders, comm
         expect(page.locator("#errors b")).to_have_text(["32", "1"])
         expect(page.locator("#errors")).to_contain_text("set payload_codec")
 
-        orders.query(
-            "INSERT INTO syncpoint_dead_letter (participant, group_id, topic, partition, "
-            "record_offset, value, error_type, error) SELECT 'events', 'other', 'orders', 0, n, "
-            f"'Madrid', 'OSError', '' FROM generate_series(1, {MAX_SCANNED_LETTERS}) AS n"
-        )
+        add_later_letters(orders, MAX_SCANNED_LETTERS)
         page.goto("/search?q=lisbon")
         expect(page.locator("main .alert", has_text="value")).to_contain_text("the newest")
