@@ -19,14 +19,15 @@ from syncpoint._console import ExitCode, notify, print_line, stdout_console
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.participant import Participant
+from syncpoint.coordinator.runtime.commands import complete_commands
 from syncpoint.coordinator.schema import selection
 from syncpoint.coordinator.schema.interface import DatabaseSchema
+from syncpoint.coordinator.stores.postgresql.ddl import ADMIN_FIX, TableGroup
 
 from .loader import ConfigOptions, run_with_coordinator
 from .options import command
 
 if TYPE_CHECKING:
-    from syncpoint.coordinator.stores.postgresql.ddl import TableGroup
     from syncpoint.participants.postgres import PostgreSQL
 
 
@@ -96,13 +97,18 @@ def schema(
     for tables in schemas:
         kind = tables.target.url_schemes
         servers = {other.target.server for other in schemas if other.target.url_schemes == kind}
-        result = asyncio.run(
+        result, skipped = asyncio.run(
             _apply(tables, role_names, logins.get(kind), keep_server=len(servers) > 1)
         )
         owner = selection.describe_owner(tables)
         access = f", and granted access to {', '.join(role_names)}" if role_names else ""
         message = f"{result} of {owner} in {tables.target}{access}."
         print_line(message)
+        if skipped:
+            print_line(
+                f"Skipped {' and '.join(skipped)}, which this role may not create. If you need "
+                f"that, {complete_commands(ADMIN_FIX)}."
+            )
     if not schemas:
         stdout_console().print("No tables are needed.")
     elif admin_urls and not role_names:
@@ -112,17 +118,19 @@ def schema(
 
 async def _apply(
     tables: DatabaseSchema, roles: list[str], admin_url: str | None, *, keep_server: bool
-) -> str:
-    """Run the statements, and return the first words of the report."""
+) -> tuple[str, tuple[str, ...]]:
+    """Run the statements. Return the first words of the report, and the skipped optional tables."""
+    skipped: tuple[str, ...] = ()
     module = sys.modules.get("syncpoint.coordinator.schema.postgresql")  # psycopg may be missing
     if module is not None and isinstance(tables, module.PostgresSchema):
         changes = await tables.install(roles, admin_url, keep_server=keep_server)
+        skipped = changes.skipped
         if changes.added:
-            return f"Added {' and '.join(changes.added)} to the tables"
+            return f"Added {' and '.join(changes.added)} to the tables", skipped
         was_missing = changes.was_missing
     else:
         was_missing = await tables.apply(roles, admin_url, keep_server=keep_server)
-    return "Created the tables" if was_missing else "Found the tables"
+    return "Created the tables" if was_missing else "Found the tables", skipped
 
 
 @command(barrier_app)

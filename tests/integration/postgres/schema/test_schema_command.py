@@ -105,6 +105,17 @@ def test_create_commands_name_the_fix_until_the_tables_are_usable(app, capsys):
     assert "only its owner can grant" in capsys.readouterr().err
 
 
+def test_apply_names_the_optional_table_that_its_role_may_not_create(app, capsys):
+    assert app.apply() == 0
+    assert "Skipped" not in capsys.readouterr().out
+    query(app.admin_url, "DROP TABLE syncpoint_saga_outbox")
+    assert app.run("schema", "--apply") == 0
+    output, error = capsys.readouterr()
+    assert "Skipped syncpoint_saga_outbox" in output and "--admin-url" in output and not error
+    assert app.apply() == 0
+    assert "Added syncpoint_saga_outbox" in capsys.readouterr().out
+
+
 def test_printed_script_reaches_each_database_and_quotes_roles(app, postgres_server, capsys):
     other = postgres_server.create_database(f"{app.role}_other")
     role = f"{app.role} \"'; $syncpoint$ \\ %s :x é"
