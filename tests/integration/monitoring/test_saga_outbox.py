@@ -227,6 +227,23 @@ async def test_check_reports_rows_privileges_and_the_missing_table(shop):
     assert level is Level.OK and "there is no table" in message
 
 
+def test_rows_and_an_unreadable_database_block_a_rollback(shop):
+    def list_blockers(code):
+        report = shop.run_json("check", "--rollback-to", "0.9.0", code=code)
+        return [(each["kind"], each["count"]) for each in report["blockers"]]
+
+    assert list_blockers(0) == []
+    shop.enqueue("pay-1", at_ms=now_ms() + 3_600_000)
+    shop.send("pay-2")
+    shop.hold("event")
+    assert list_blockers(3) == [("saga-outbox", 2)]
+    assert "2, such as pay-1 in orders" in shop.run("check", "--rollback-to", "0.9.0", code=3)
+    query(shop.url, f"DROP TABLE {TABLE}")
+    assert list_blockers(0) == []
+    shop.configure(make_conninfo(shop.url, dbname="missing"))
+    assert list_blockers(3) == [("saga-outbox-unknown", 1)]
+
+
 async def test_daemon_alerts_although_no_worker_has_ever_run(shop, caplog):
     shop.enqueue("pay-1")
     async with shop.serve() as server:
