@@ -121,6 +121,8 @@ async def test_row_that_is_also_in_the_dumped_log_starts_nothing(prepare, postgr
             connection.rollback()
     restored = await restore(postgres_server, backup, copy)
     assert restored.count_rows() == 1
+    triggers = f"SELECT tginitdeferred FROM pg_trigger WHERE tgrelid = '{TABLE}'::regclass"
+    assert query(restored.url, triggers) == [(True,)]
     async with restored.coordinator:
         await restored.finish(saga)
     assert restored.charges == []

@@ -46,6 +46,7 @@ from tests.integration.sagas.outbox_calls import (
 from tests.support.marks import long, long_except
 from tests.support.participants.postgres.orm import sqlalchemy_url
 from tests.support.round_trips import RoundTripCounter
+from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import query
 from tests.support.tools import ROOT
 from tests.support.waiting import PATIENCE
@@ -364,6 +365,20 @@ async def test_first_row_notifies_unless_another_commit_does(url, kind):
         await enqueue("notifying")
         received = listener.notifies(timeout=PATIENCE, stop_after=2)
         assert [each.payload for each in received] == ["other", ""]
+
+
+def test_role_with_only_insert_enqueues_and_notifies_behind_pgbouncer(url):
+    query(url, f"GRANT USAGE ON SCHEMA public TO pg_monitor; GRANT INSERT ON {TABLE} TO pg_monitor")
+    query(url, f"REVOKE EXECUTE ON FUNCTION {TABLE}_commit FROM PUBLIC")
+    with Pgbouncer([url], {"pool_mode": "transaction"}) as pooler:
+        (pooled,) = pooler.urls
+        with psycopg.connect(url, autocommit=True) as listener, psycopg.connect(pooled) as sender:
+            listener.execute(f"LISTEN {CHANNEL}")
+            sender.execute("SET LOCAL ROLE pg_monitor")
+            Shop(PostgreSQL("ledger", pooled)).pay.with_id("pay-1").using(sender).enqueue("chair")
+            sender.commit()
+            assert [*listener.notifies(timeout=PATIENCE, stop_after=1)]
+    assert list_rows(url) == ["pay-1"]
 
 
 def test_row_is_durable_before_a_worker_can_see_it(url):
