@@ -41,7 +41,7 @@ from syncpoint.coordinator.runtime.temporary_errors import is_temporary_in_postg
 from syncpoint.coordinator.stores.postgresql.ddl import (
     ADMIN_FIX,
     INVALID_SCHEMA_NAME,
-    WITHOUT_CREATE_FIX,
+    describe_creation,
 )
 
 from ..local.adapters import adapt_async, adapt_blocking, is_instance
@@ -194,10 +194,8 @@ class PostgreSQLBarriers:
         return table
 
     def _missing_table_message(self) -> str:
-        return (
-            f"{self._name} has no table {TABLE}. Fix: create it with `syncpoint barrier create "
-            f"{self._name}`{WITHOUT_CREATE_FIX}"
-        )
+        fix = describe_creation(f"barrier create {self._name}")
+        return f"{self._name} has no table {TABLE}. Fix: {fix}"
 
     async def _execute(self, statement: str) -> PostgresReply:
         reply = await self._get_manager().completer.execute(statement.encode())

@@ -9,11 +9,12 @@ from typing import Any
 
 from django.apps import AppConfig, apps
 from django.core import checks
-from django.db.models.signals import post_migrate
+from django.db.models.signals import post_migrate, pre_migrate
 from django.utils.module_loading import autodiscover_modules, module_has_submodule
 
 from syncpoint.coordinator.runtime.commands import DJANGO_PROGRAM, set_program
 
+from .adoption import check_stored_names
 from .checks import check_project
 from .project import APP_NAME, Project, load_project
 from .tables import APP_LABEL, install_after_migrate
@@ -32,6 +33,7 @@ class SyncpointConfig(AppConfig):  # type: ignore[misc]
         """Build the project's objects, and import the modules that define its work."""
         set_program(DJANGO_PROGRAM)
         checks.register(check_project, APP_LABEL)
+        pre_migrate.connect(check_stored_names, sender=self)
         post_migrate.connect(install_after_migrate, sender=self)
         project = load_project()
         if not isinstance(project, Project):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -60,6 +61,7 @@ class Project:
         databases: The participant of each alias.
         log_alias: The alias whose database has the decision log, unless the log has a URL.
         log_url: The configured log. In a test, the coordinator has another.
+        outbox_alias: The alias whose database has the Kafka outbox, if there is one.
     """
 
     coordinator: Coordinator
@@ -69,6 +71,8 @@ class Project:
     services: Services | None
     log_alias: str | None
     log_url: str = field(repr=False)  # it may have a password
+    outbox_alias: str | None
+    is_outbox_ordered: bool
 
 
 class _SettingError(Exception):
@@ -99,8 +103,24 @@ def require_project() -> Project:
     """Return the project, or raise its mistakes, since a web server runs no system checks."""
     project = load_project()
     if isinstance(project, list):
-        raise SystemCheckError("\n".join(map(str, project)))
+        error = SystemCheckError("\n".join(map(str, project)))
+        if not apps.ready:
+            _omit_traceback(error)
+        raise error
     return project
+
+
+def _omit_traceback(error: SystemCheckError) -> None:
+    """Print an error that ends `django.setup()` as Django prints those of a command's checks."""
+    previous = sys.excepthook
+
+    def report(kind: type[BaseException], raised: BaseException, traceback: Any) -> None:
+        if raised is error:
+            print(f"SystemCheckError: {error}", file=sys.stderr)
+        else:
+            previous(kind, raised, traceback)
+
+    sys.excepthook = report
 
 
 @cache
@@ -149,7 +169,8 @@ def _build_project(given: dict[str, Any]) -> Project:
     service = given["service"]
     default = given.get("default_database", DEFAULT_DB_ALIAS)
     databases = _build_databases(service, default, given.get("databases", ()))
-    kafka = _build_kafka(given["kafka"], databases, default) if "kafka" in given else None
+    kafka_options = _list_kafka_options(given["kafka"], default) if "kafka" in given else {}
+    kafka = _build_kafka(kafka_options, databases) if kafka_options else None
     services = _build_services(given["services"]) if "services" in given else None
     log_alias, log_url = _locate_log(given.get("log", {}), default)
     _check_arguments(("settings",), Settings, given.get("settings", {}))
@@ -170,7 +191,15 @@ def _build_project(given: dict[str, Any]) -> Project:
         )
     sagas = _build_sagas(coordinator, given.get("sagas", {}))
     return Project(
-        coordinator, sagas, MappingProxyType(databases), kafka, services, log_alias, log_url
+        coordinator,
+        sagas,
+        MappingProxyType(databases),
+        kafka,
+        services,
+        log_alias,
+        log_url,
+        outbox_alias=kafka_options.get("outbox"),
+        is_outbox_ordered=kafka_options.get("ordered") is not False,
     )
 
 
@@ -196,18 +225,24 @@ def _find_adapter(path: tuple[str, ...], alias: object) -> Any:
         return find_adapter(read_alias_url(alias))
 
 
-def _build_kafka(given: Any, databases: dict[str, Any], default: str) -> Kafka:
-    with _reported_at("kafka"):
-        from syncpoint.kafka import Kafka
-
+def _list_kafka_options(given: Any, default: str) -> dict[str, Any]:
     options = dict(given) if isinstance(given, Mapping) else {"bootstrap_servers": given}
     options.setdefault("name", "kafka")
     if options.get("mode", "outbox") == "outbox":
-        alias = options.get("outbox", default)
+        options.setdefault("outbox", default)
+    return options
+
+
+def _build_kafka(options: dict[str, Any], databases: dict[str, Any]) -> Kafka:
+    with _reported_at("kafka"):
+        from syncpoint.kafka import Kafka
+
+    if options.get("mode", "outbox") == "outbox":
+        alias = options["outbox"]
         if not isinstance(alias, str) or alias not in databases:
             problem = f"{alias!r} is not in SYNCPOINT['databases']: add it, or name another alias"
             raise _SettingError(_UNUSABLE_ALIAS, ("kafka", "outbox"), problem)
-        options["outbox"] = databases[alias]
+        options = options | {"outbox": databases[alias]}
     security = [key for key in options if str(key).startswith(("security_", "ssl_", "sasl_"))]
     own = {key: value for key, value in options.items() if key not in security}
     _check_arguments(("kafka",), Kafka, own)

@@ -12,12 +12,11 @@ from syncpoint.coordinator.engine.wakeups import QUIET_SECONDS
 from syncpoint.coordinator.errors import ConfigurationError, one_line
 from syncpoint.coordinator.model import TransactionId
 from syncpoint.coordinator.participant import Participant
-from syncpoint.coordinator.runtime.commands import format_command
 from syncpoint.coordinator.runtime.log_setup import emit, get_sqlstate
 from syncpoint.coordinator.saga_outbox import SagaOutboxProvider, SagaOutboxRow
 from syncpoint.coordinator.schema.interface import SchemaTarget
 from syncpoint.coordinator.schema.postgresql import PostgresSchema
-from syncpoint.coordinator.stores.postgresql.ddl import ADMIN_FIX
+from syncpoint.coordinator.stores.postgresql.ddl import ADMIN_FIX, describe_creation
 from syncpoint.coordinator.transaction.context import active_transaction
 
 from ...local.connections import run_blocking
@@ -108,8 +107,8 @@ class PostgresSagaSender:
         state = get_sqlstate(error)
         if state == _UNDEFINED_TABLE:
             return ConfigurationError(
-                f"{self.name}: there is no table {TABLE} in {database}. Fix: create it with "
-                f"`{format_command('schema', '--apply')}` or a migration. If it exists, keep its "
+                f"{self.name}: there is no table {TABLE} in {database}. Fix: "
+                f"{describe_creation('schema --apply')}. If it exists, keep its "
                 "schema on the transaction's search_path"
             )
         if state == _INSUFFICIENT_PRIVILEGE:

@@ -10,4 +10,4 @@ from ..tables import InstallTables
 class Migration(migrations.Migration):  # type: ignore[misc]
     """The first version of the tables."""
 
-    operations = (InstallTables(),)
+    operations = (InstallTables("0001_initial_sql"),)

@@ -16,8 +16,9 @@ from tests.support.coordinator.restricted_role import list_tables
 from tests.support.django_app_project import CLOSED_DATABASE, AppProject, describe_database
 from tests.support.servers.postgres import new_database, query
 
-DEFINITIONS = {"0001_initial": "9df666a9a4d9c3e9"}
-"""Each migration, with the digest of the tables' definitions at its release."""
+SHIPPED = {"0001_initial": "19225ca93a99a10e"}
+"""Each migration, with the digest of its scripts."""
+DIRECTORY = Path(migrations.__file__).parent
 
 SAGA_OUTBOX = "public.syncpoint_saga_outbox"
 OUTBOX = "public.syncpoint_outbox"
@@ -25,22 +26,51 @@ BARRIER = "public.syncpoint_barrier"
 LOG = "syncpoint.log"
 
 
-def list_statements(url: str) -> list[str]:
+def list_statements(url: str, *, ordered: bool = True) -> list[str]:
     database = PostgreSQL("shop", url)
-    kafka = Kafka("kafka", CLOSED_ADDRESS, outbox=database)
+    kafka = Kafka("kafka", CLOSED_ADDRESS, outbox=database, ordered=ordered)
     coordinator = Coordinator(url, cluster="shop", participants=[database, kafka])
     return schema_statements(coordinator)
 
 
+def read_scripts(migration: str) -> str:
+    return "".join(path.read_text() for path in sorted(DIRECTORY.glob(f"{migration}_sql/*.sql")))
+
+
+def test_shipped_migrations_never_change():
+    names = [path.stem for path in DIRECTORY.glob("0*.py")]
+    digests = {name: hashlib.sha256(read_scripts(name).encode()).hexdigest()[:16] for name in names}
+    assert digests == SHIPPED
+
+
 def test_changed_table_definition_has_new_migration():
     [mysql] = MySQL("shop", f"mysql://shop@{CLOSED_ADDRESS}/shop").schemas()
-    script = "\n".join([*list_statements(CLOSED_DATABASE), *mysql.statements(())])
-    digest = hashlib.sha256(script.encode()).hexdigest()[:16]
-    shipped = sorted(path.stem for path in Path(migrations.__file__).parent.glob("0*.py"))
-    assert shipped == list(DEFINITIONS)
-    assert DEFINITIONS[shipped[-1]] == digest, (
-        f"ship a new migration with InstallTables, and add it to DEFINITIONS with {digest}"
+    statements = list_statements(CLOSED_DATABASE) + list_statements(CLOSED_DATABASE, ordered=False)
+    latest = read_scripts(max(SHIPPED)).replace("{schema}", "syncpoint")
+    for statement in (*statements, *mysql.statements(())):
+        assert statement in latest, "ship a new migration, which also alters existing tables"
+
+
+def test_first_migrate_refuses_default_names_that_would_strand_rows(stock_server, tmp_path):
+    url = new_database(stock_server)
+    for statement in list_statements(url):
+        query(url, statement)
+    query(url, "INSERT INTO syncpoint_position VALUES ('events', 'search', 'orders', 0, 1, 7, '')")
+    query(
+        url,
+        "INSERT INTO syncpoint_saga_outbox (cluster, service, target_service, saga, kind, name, "
+        "payload) VALUES ('retail', 'shop', 'shop', 'pay-1', 'start', 'pay', '')",
     )
+    project = AppProject(tmp_path, url)
+    project.install(kafka=CLOSED_ADDRESS)
+    cluster, kafka = project.manage("migrate", "syncpoint", code=1).splitlines()[-2:]
+    assert "'retail'" in cluster
+    assert "set SYNCPOINT['cluster']" in cluster
+    assert "'events'" in kafka
+    assert "set 'name' in SYNCPOINT['kafka']" in kafka
+    stated = {"cluster": "shop", "kafka": {"bootstrap_servers": CLOSED_ADDRESS, "name": "events"}}
+    project.configure(f"SYNCPOINT |= {stated}")
+    assert "0001_initial... OK" in project.manage("migrate", "syncpoint")
 
 
 def test_migrate_adopts_tables_and_reversing_keeps_them(stock_server, tmp_path):
@@ -64,11 +94,40 @@ def test_migrate_adopts_tables_and_reversing_keeps_them(stock_server, tmp_path):
 def test_sqlmigrate_prints_working_script_and_creates_nothing(stock_server, tmp_path):
     url = new_database(stock_server)
     project = AppProject(tmp_path, url)
-    project.install(kafka=CLOSED_ADDRESS)
-    script = project.manage("sqlmigrate", "syncpoint", "0001")
-    assert LOG not in list_tables(url)
+    project.install(kafka=CLOSED_ADDRESS, log={"schema": "decisions"})
+    script = project.execute("""
+        import msgspec
+        from syncpoint.participants.postgres.sql import barrier_table
+
+        msgspec.structs.force_setattr(barrier_table.DEFINITION, "create", "of a later release")
+        call_command("sqlmigrate", "syncpoint", "0001")
+    """)
+    assert "decisions.log" not in list_tables(url)
     query(url, script)
-    assert {LOG, BARRIER, OUTBOX, SAGA_OUTBOX} <= list_tables(url)
+    assert {"decisions.log", BARRIER, OUTBOX, SAGA_OUTBOX} <= list_tables(url)
+    triggers = set(query(url, "SELECT tgname FROM pg_trigger WHERE NOT tgisinternal"))
+    assert triggers == {("syncpoint_outbox_order",), ("syncpoint_saga_outbox_commit",)}
+
+
+def test_missing_table_suggests_migrate(stock_server, tmp_path):
+    project = AppProject(tmp_path, new_database(stock_server))
+    project.install(kafka=CLOSED_ADDRESS)
+    output = project.execute("""
+        from django.db import connection, transaction
+        from syncpoint import ConfigurationError
+        from syncpoint.django import kafka, sagas
+
+        @sagas.saga
+        def pay() -> None: pass
+
+        send = lambda: kafka.blocking.send("orders", "new", connection=connection)
+        for call in (send, pay.using(connection).enqueue):
+            try:
+                transaction.atomic(call)()
+            except ConfigurationError as error:
+                print(error)
+    """)
+    assert output.count("Fix: create it with `python manage.py migrate`") == 2
 
 
 def test_migrate_follows_aliases_routers_and_later_keys(stock_server, tmp_path):
