@@ -7,7 +7,8 @@ hooks, in `syncpoint.django.runners`, call `reset` between tests.
 from __future__ import annotations
 
 import threading
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from syncpoint.saga.worker.extension import list_runtimes
@@ -51,6 +52,17 @@ class AutomaticLogs:
             elif list_aliases(coordinator) and _is_client(coordinator):
                 # A client under `clean_log`, as the Django app's is, has no worker to wait for.
                 begin_on_demand(coordinator, is_automatic=False)
+
+    @contextmanager
+    def closed(self, coordinator: Coordinator) -> Iterator[None]:
+        """Keep a coordinator closed during the block, with the URL of the test's log."""
+        before = LogSwitch(coordinator)
+        before.close()
+        self.redirect(coordinator)
+        try:
+            yield
+        finally:
+            before.resume(reopens=True)
 
     def reset(self, *, reopens: bool = True) -> None:
         """Delete the temporary logs, and close the coordinators that are open on a configured one.

@@ -1,8 +1,8 @@
 """Keep the tests of Django's runner and of pytest-django away from the configured decision log.
 
-Only a runner makes a process a test run. The name of a database, `django.test.Client` and
-`setup_test_environment()` alone do not, because production code may have each of them, and would
-lose its sagas to a temporary log. A process that loads no runner gets none of these hooks.
+Only a runner or `manage.py testserver` makes a process a test run. The name of a database,
+`django.test.Client` and `setup_test_environment()` alone do not, because production code may have
+each of them, and would lose its sagas to a temporary log. Other processes get none of these hooks.
 
 Neither runner has a public hook that needs no configuration. So this module wraps Django's methods,
 and registers a plugin in the running pytest.
@@ -13,6 +13,7 @@ from __future__ import annotations
 import gc
 import sys
 from collections.abc import Callable, Generator
+from contextlib import AbstractContextManager
 from functools import cache, partial, wraps
 from typing import TYPE_CHECKING, Any
 
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from syncpoint.coordinator.testing.automatic import AutomaticLogs
 
 _RUNNER_MODULE = "django.test.runner"
+_TESTSERVER_MODULE = "django.core.management.commands.testserver"
 _PLUGIN_NAME = "syncpoint-django"
 _FLUSHED_TABLES = frozenset(
     (
@@ -43,18 +45,28 @@ _FLUSHED_TABLES = frozenset(
 )
 _pytest_configs: list[Any] = []
 """The sessions of pytest-django that are running in this process."""
+_testservers: list[Any] = []
+"""The `testserver` commands that have started. Their alias never returns to its real database."""
 
 
 def is_test_run() -> bool:
-    """Return True while Django's test runner or pytest-django runs in this process."""
-    return bool(_pytest_configs) or (_RUNNER_MODULE in sys.modules and is_test_environment_set_up())
+    """Return True while Django's test runner, pytest-django or `testserver` runs here."""
+    if _pytest_configs or _testservers:
+        return True
+    return _RUNNER_MODULE in sys.modules and is_test_environment_set_up()
 
 
 def watch_for_runners() -> None:
     """Install the hooks if a runner is loaded, now or later. Idempotent."""
     call_when_imported(_RUNNER_MODULE, _hook_django_runner)
+    call_when_imported(_TESTSERVER_MODULE, _hook_testserver)
     if "pytest_django.plugin" in sys.modules and not _pytest_configs:
         _hook_pytest()
+
+
+def closed_on_test_log(coordinator: Coordinator) -> AbstractContextManager[None]:
+    """Prepare for a command in a test. It may read a log without opening a coordinator."""
+    return _get_logs().closed(coordinator)
 
 
 @cache
@@ -124,6 +136,20 @@ def _hook_django_runner() -> None:
     _wrap(runner.DiscoverRunner, "teardown_test_environment", before=_release)
     _wrap(runner.ParallelTestSuite, "run", before=_release)  # it forks
     _wrap(TestCase, "run", before=_isolate_test)
+
+
+@cache
+def _hook_testserver() -> None:
+    command = sys.modules[_TESTSERVER_MODULE].Command
+    handle = command.handle
+
+    @wraps(handle)
+    def wrapper(instance: Any, *args: Any, **options: Any) -> Any:
+        _testservers.append(instance)
+        _hook_databases()
+        return handle(instance, *args, **options)
+
+    command.handle = wrapper
 
 
 def _isolate_test(test: Any) -> None:

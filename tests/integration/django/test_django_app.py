@@ -35,6 +35,20 @@ SAGAS = """
     def mark(order_id: int) -> None:
         models.Order.objects.filter(pk=order_id).update(status="confirmed")
 """
+OPENING_APP = """
+    from django.apps import AppConfig
+
+    class Orders(AppConfig):
+        name = "orders"
+
+        def ready(self):
+            from syncpoint.django import coordinator, sagas
+
+            coordinator.blocking.open()
+
+            @sagas.saga
+            def defined_after_opening() -> None: pass
+"""
 HANDLER = """
     from syncpoint.django import kafka
 
@@ -98,6 +112,16 @@ def test_mistake_stops_commands_and_imports(tmp_path):
     assert "did you mean 'kafka'?" in checked
     assert "Traceback" not in checked
     assert "did you mean 'kafka'?" in project.execute("import orders.sagas", code=1)
+
+
+def test_sqlite_is_reported_without_traceback_if_models_import_an_object(tmp_path):
+    project = AppProject(tmp_path)
+    project.install()
+    project.configure("DATABASES['default']['ENGINE'] = 'django.db.backends.sqlite3'")
+    project.append("orders/models.py", "from syncpoint.django import sagas")
+    checked = project.manage("check", code=1)
+    assert "(syncpoint.E004)" in checked
+    assert "Traceback" not in checked
 
 
 def test_system_check_names_missing_extra(tmp_path):
@@ -201,6 +225,7 @@ def test_only_worker_runs_sagas(stock_server, tmp_path):
         assert not list_sagas_to_run(coordinator)
     """)
     assert query(url, "SELECT status FROM orders_order") == [("new",)]
+    project.append("orders/apps.py", OPENING_APP)  # before the discovery, and before the command
     confirmed = "SELECT 1 FROM orders_order WHERE status = 'confirmed'"
     with project.running(sys.executable, "manage.py", "syncpoint", "worker") as worker:
         until_blocking(lambda: worker.poll() is not None or query(url, confirmed))
@@ -246,6 +271,26 @@ def test_call_command_returns_output_and_leaves_process_unchanged(tmp_path):
     """)
     assert output.startswith("2 ")
     assert "unexpected extra argument" in output
+
+
+def test_call_command_leaves_open_coordinator_to_its_process(stock_server, tmp_path):
+    project = AppProject(tmp_path, new_database(stock_server))
+    project.install()
+    output = project.execute("""
+        from django.core.management import CommandError
+        from syncpoint.django import coordinator
+
+        coordinator.blocking.open()
+        try:
+            call_command("syncpoint", "check")
+        except CommandError as error:
+            print(error)
+        assert coordinator.loop is not None
+        coordinator.blocking.close()
+        call_command("syncpoint", "list")
+        coordinator.blocking.open()
+    """)
+    assert "`python manage.py syncpoint` as a separate process" in output
 
 
 def test_worker_omits_relay_on_request(tmp_path):

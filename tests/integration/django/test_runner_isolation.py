@@ -175,8 +175,17 @@ def test_saga_outbox_of_a_real_database_is_not_moved(shop):
     assert query(shop.url, "SELECT saga, problem FROM syncpoint_saga_outbox") == [("real", None)]
 
 
-def test_production_is_not_mistaken_for_a_test(shop):
+def test_production_is_not_mistaken_for_a_test_nor_seen_by_its_commands(shop):
     shop.variables["FORM"] = "app"
     shop.run("django", "migrate", "--run-syncdb")
     shop.run(f"{PROJECT}.production")
     assert shop.list_real_sagas() == ["pay-once"]
+    assert "Ran 2 tests" in shop.run(*DJANGO, f"{PROJECT}.command_cases")
+
+
+def test_testserver_leaves_real_log_alone(shop, tmp_path):
+    shop.variables["FORM"] = "app"
+    (tmp_path / "empty.json").write_text("[]")
+    assert "status 200" in shop.run(f"{PROJECT}.manual_test", str(tmp_path / "empty.json"))
+    query(shop.url, f"DROP DATABASE test_{shop.name} WITH (FORCE)")
+    shop.check_untouched()

@@ -8,7 +8,7 @@ import signal
 import sys
 from argparse import ArgumentParser, Namespace
 from collections.abc import Iterator
-from contextlib import contextmanager, redirect_stderr, redirect_stdout
+from contextlib import contextmanager, nullcontext, redirect_stderr, redirect_stdout
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
@@ -16,6 +16,8 @@ from django.core.management.base import BaseCommand, CommandError
 from syncpoint._operations.cli import main
 from syncpoint.coordinator.runtime.commands import DJANGO_PROGRAM, set_program
 
+from ...project import require_project
+from ...runners import closed_on_test_log, is_test_run
 from ...tables import APP_LABEL
 
 
@@ -41,11 +43,21 @@ class Command(BaseCommand):  # type: ignore[misc]
 
     def handle(self, *arguments: str, **options: Any) -> None:
         """Run the command. In `call_command`, a failure is a `CommandError` with its exit code."""
+        coordinator = require_project().coordinator
         if self._called_from_command_line:
+            if coordinator.loop is not None:  # an app's `ready()` has used it
+                coordinator.blocking.close()
             own = [f"--{key}={options[key]}" for key in ("settings", "pythonpath") if options[key]]
             set_program(" ".join([DJANGO_PROGRAM, *map(shlex.quote, own)]))
             sys.exit(main(list(arguments)))
+        if coordinator.loop is not None and not is_test_run():
+            raise CommandError(
+                "this process has opened Syncpoint's coordinator, which a command needs for "
+                f"itself. Fix: run `{DJANGO_PROGRAM}` as a separate process. If no other thread "
+                "uses the coordinator, call coordinator.blocking.close() before and open() after"
+            )
         with (
+            closed_on_test_log(coordinator) if is_test_run() else nullcontext(),
             _restored_process_state(),
             redirect_stdout(options.get("stdout") or sys.stdout),
             redirect_stderr(options.get("stderr") or sys.stderr),
