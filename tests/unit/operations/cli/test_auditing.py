@@ -25,7 +25,7 @@ from tests.support.operations.server_app import ServerHarness
 
 UNKNOWN = "0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11"
 READ_ONLY = {
-    "due", "consumers list", "consumers show", "consumers dead-letters",
+    "due", "consumers list", "consumers show", "consumers dead-letters", "consumers errors",
     "list", "show", "find", "members", "check", "log backup", "outbox status", "locks list",
     "sagas list", "sagas show", "sagas export", "sagas replay", "schedules list",
     "token list", "audit list", "audit verify", "backup dump", "backup restore-point",
