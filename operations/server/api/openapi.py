@@ -75,7 +75,9 @@ def _schemas() -> tuple[dict[type[Any], dict[str, Any]], dict[str, Any]]:
     types += [endpoint.request_type for endpoint in endpoints]
     references, schemas = msgspec.json.schema_components(types, ref_template=REF_TEMPLATE)
     failed = {"type": "array", "items": references[types.index(Source)]}
-    for kind in (ProblemDetails, *(endpoint.response_type for endpoint in QUERY_ENDPOINTS)):
+    with_sources: list[type[Any]] = [endpoint.response_type for endpoint in QUERY_ENDPOINTS]
+    with_sources.append(ProblemDetails)
+    for kind in with_sources:
         schemas[kind.__name__]["properties"][FAILED_SOURCES] = failed
     for action in ACTION_ENDPOINTS:
         for key in action.filters:
