@@ -61,7 +61,8 @@ def list_sources(
     poll = poller.latest
     problem = _DAEMON_STATES.get(unready_reason, unready_reason)
     problem = problem or poll.problem or _describe_late_poll(poll)
-    is_late = bool(problem) and not (unready_reason or poll.has_failed)
+    has_failed = poll.has_failed or unready_reason not in ("", *_DAEMON_STATES)
+    is_late = bool(problem) and not has_failed
     log = Source(DECISION_LOG, SourceKind.LOG, problem, poll.at_ms or None, is_late=is_late)
     unreachable = {} if poll.snapshot is None else poll.snapshot.unreachable
     sources = [log]

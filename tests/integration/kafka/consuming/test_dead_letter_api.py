@@ -319,6 +319,7 @@ async def test_retry_says_that_it_needs_a_migration_and_discard_works(console, o
 
 
 async def test_locked_table_delays_only_its_own_pages(console, orders, monkeypatch):
+    console.harness.context.health.unready_reason = ""
     await console.add()
     with psycopg.connect(orders.url) as holder:
         holder.execute("LOCK syncpoint_dead_letter")
