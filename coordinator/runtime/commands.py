@@ -25,6 +25,8 @@ PROGRAM = "syncpoint"
 DJANGO_PROGRAM = "python manage.py syncpoint"
 DJANGO_APPLICATION = "syncpoint.django:coordinator"
 """The `--app` that `DJANGO_PROGRAM` implies."""
+UNKNOWN_APPLICATION = "MODULE:COORDINATOR"
+"""Stands for the `--app` of a worker, if this process has only a configuration file."""
 
 _program = PROGRAM
 _application: str | None = None
@@ -65,6 +67,15 @@ def format_command(*words: str) -> str:
     return f"{_program}{before}{_format_options(words[:end])}{after}"
 
 
+def suggest_worker() -> str:
+    """Return the command that starts a worker, in backticks, or both forms if either may apply."""
+    command = f"`{format_command('worker')}`"
+    if _program != PROGRAM or _application not in (None, DJANGO_APPLICATION):
+        return command
+    django = f"`{DJANGO_PROGRAM} worker`"
+    return django if _application else f"{command}, or {django} with the Django app"
+
+
 def complete_commands(
     text: str, *, quoted: Collection[str] = (), escape: Callable[[str], str] = str
 ) -> str:
@@ -103,6 +114,8 @@ def _format_options(words: Sequence[str]) -> str:
     if is_group or _is_one_of(words, _WITHOUT_OPTIONS) or {"--app", "--config"} & set(words):
         return ""
     options = [] if _application is None else ["--app", _application]
+    if _is_one_of(words, [("worker",)]):  # it needs code, which a configuration file lacks
+        return _join(options or ([] if _program != PROGRAM else ["--app", UNKNOWN_APPLICATION]))
     if _config is not None and (not options or words[0] in _WITH_BOTH_OPTIONS):
         options += ["--config", _config]
     return _join(options)

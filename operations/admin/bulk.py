@@ -70,8 +70,9 @@ class BulkResult(msgspec.Struct, frozen=True, kw_only=True):
     targets that have changed since the dry run and may still need the action. `planned` has the
     first results, and `skipped` lists every target that is not done, by reason. In a dry run,
     `incomplete` says why the filter may have missed targets. `services` counts the sagas in
-    `done` by service. `unawaited` has the labels, by id, of the child sagas in `done` for which a
-    parent or a higher ancestor no longer waits. `children` are those that it leaves running.
+    `done` by service, if any has one; the others are under the empty name. `unawaited` has the
+    labels, by id, of the child sagas in `done` for which a parent or a higher ancestor no longer
+    waits. `children` are those that it leaves running.
     """
 
     dry_run: bool
@@ -96,7 +97,9 @@ class BulkResult(msgspec.Struct, frozen=True, kw_only=True):
 
     def describe_services(self) -> str:
         """Return a sentence such as `By service: 2 in east, 1 in west.`"""
-        counts = (f"{count:,} in {name}" for name, count in sorted(self.services.items()))
+        counts = [f"{count:,} in {name}" for name, count in sorted(self.services.items()) if name]
+        if unnamed := self.services.get(""):
+            counts.append(f"{unnamed:,} without a service")
         return f"By service: {', '.join(counts)}."
 
     @property
@@ -229,7 +232,7 @@ class BulkAction:
                 reason = item.said.removeprefix(f"saga {item.target} ")
                 reason = reason.removeprefix("transaction ").removeprefix(f"{item.target} ")
                 skipped.setdefault(reason.replace(target.id, "…"), []).append(item.target)
-            elif target.service:
+            else:
                 services[target.service] += 1
         pairs = zip(self.targets, outcomes, strict=True)
         body = b"".join(UUID(target.id).bytes + digest for target, (_, digest) in pairs)
@@ -247,7 +250,7 @@ class BulkAction:
             planned=items[:MAX_REPORTED_RESULTS],
             skipped=skipped,
             incomplete=self._gaps,
-            services=dict(services),
+            services=dict(services) if services.keys() - {""} else {},
             unawaited={item.target: item.label for item in items if item.is_unawaited},
             children=[child for item in items for child in item.children if child.saga not in done],
         )

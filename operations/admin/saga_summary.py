@@ -7,13 +7,17 @@ from typing import Any
 
 import msgspec
 
-from syncpoint.coordinator.runtime.commands import complete_commands
+from syncpoint.coordinator.runtime.commands import complete_commands, suggest_worker
 from syncpoint.coordinator.time_format import format_moment, format_span
 from syncpoint.saga.core.marks import PAST_PIVOT_NEXT_STEP
 from syncpoint.saga.core.model import LOCK_STEP, THREAD_WAIT, SagaState, is_commit_wait
 from syncpoint.saga.core.park_advice import FUNCTION_NEXT_STEP, FUNCTION_RAISED, STEP_NEXT_STEP
 from syncpoint.saga.core.protocol import RAISED_PAST_PIVOT
-from syncpoint.saga.core.status import UNOWNED_AFTER_MS
+from syncpoint.saga.core.status import (
+    UNOWNED_AFTER_MS,
+    find_unanswered_transition_ms,
+    find_wakeup_ms,
+)
 from syncpoint.saga.core.timeline import (
     DeliveryState,
     StepLine,
@@ -77,12 +81,28 @@ class SagaExplainer(msgspec.Struct, frozen=True, kw_only=True):
             or not line.needs_owner(self.now_ms)
         ):
             return summary
+        if not self.is_lra:
+            summary = SagaSummary(self._explain_without_worker(summary.status))
         if self.missing_steps:
             return SagaSummary(summary.status, explain_missing_steps(self.missing_steps), "warning")
         process = f"a process of service {self.service}" if self.service else "one of its processes"
         process = "a daemon" if self.is_lra else process
         next_step = f"No process is running it: it continues only when {process} takes it over."
+        if not self.is_lra:
+            next_step += f" Start one, or a worker with {suggest_worker()}."
         return SagaSummary(summary.status, next_step, "warning")
+
+    def _explain_without_worker(self, status: str) -> str:
+        """Add a cancellation to `status`, and replace it if the saga has become due since."""
+        line = self.line
+        is_idle = line.awaits or line.until_ms is not None
+        due_ms = find_wakeup_ms(line) if is_idle else find_unanswered_transition_ms(line)
+        if due_ms is not None and due_ms <= self.now_ms:
+            status = f"It has been waiting for a worker since {self._at(due_ms)}."
+        for said in line.said:
+            if said.what == "cancel":
+                return f"Its cancellation was requested at {self._at(said.at_ms)}. {status}"
+        return status
 
     def _at(self, at_ms: int) -> str:
         return format_moment(at_ms, self.now_ms)
@@ -119,9 +139,9 @@ class SagaExplainer(msgspec.Struct, frozen=True, kw_only=True):
         status = f"It has been waiting for a worker since {self._at(due_ms)}."
         if self.now_ms - due_ms <= UNOWNED_AFTER_MS:
             return SagaSummary(status, "It starts when a worker that has its function is free.")
-        next_step = complete_commands(
+        next_step = (
             "Either all workers are busy, or none has its function and service: check both names, "
-            "and start a worker with `syncpoint worker`."
+            f"and start a worker with {suggest_worker()}."
         )
         return SagaSummary(status, next_step, "warning")
 

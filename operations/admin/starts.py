@@ -9,6 +9,7 @@ from enum import StrEnum
 from typing import cast
 
 import msgspec
+from msgspec.structs import replace
 
 from syncpoint.coordinator.errors import (
     ConfigurationError,
@@ -18,6 +19,7 @@ from syncpoint.coordinator.errors import (
 )
 from syncpoint.coordinator.log.base import Log
 from syncpoint.coordinator.log.journal import Journal
+from syncpoint.coordinator.model import TransactionId, id_time_ms
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.time_format import format_moment
 from syncpoint.saga.core.failing import FailureKind
@@ -27,7 +29,8 @@ from syncpoint.saga.journal.envelopes import without_payload_codec
 from syncpoint.saga.journal.listing import parse_duration_ms, parse_time
 
 from .codec_check import require_codec_to_start
-from .sagas import SagaReader, SagaView, build_saga_view
+from .saga_blockers import BlockerSearch
+from .sagas import MAX_DESCENDANTS_PER_ROW, SagaReader, SagaView, build_saga_view
 
 
 class SagaIdTaken(TransactionError):
@@ -140,7 +143,8 @@ class ScheduleOutcome(msgspec.Struct, frozen=True):
     """A saga that a schedule has started.
 
     `outcome` is its state in lower case, or else queued, sleeping, parked or terminated. `failure`
-    is its current failure or the cause of its compensation.
+    is its current failure or the cause of its compensation. `triggered` is true if an operator
+    started it.
     """
 
     saga: str
@@ -148,6 +152,7 @@ class ScheduleOutcome(msgspec.Struct, frozen=True):
     began_ms: int
     ended_ms: int | None
     failure: FailureKind | None
+    triggered: bool = False
 
 
 class ScheduleState(StrEnum):
@@ -156,13 +161,16 @@ class ScheduleState(StrEnum):
     ACTIVE = "active"
     PAUSED = "paused"
     OVERDUE = "overdue"
+    BLOCKED = "blocked"
     UNKNOWN = "unknown"
 
 
 class ScheduleView(msgspec.Struct, frozen=True, kw_only=True):
     """A schedule. `state` is active, paused, or overdue if no worker started `next_ms` in time.
 
-    `last_saga` is the id of its latest occurrence, and `last_ms` the time of that occurrence.
+    It is blocked if it skips every occurrence until an operator acts on the saga `blocked_by`,
+    which is parked or waits for a parked child.
+    `last_saga` is the id of its latest occurrence or triggered saga, and `last_ms` is its time.
     `problem` says why this process cannot compute `next_ms`; `state` is then paused or unknown.
     `recent` has its latest sagas that the log retains, newest first.
     """
@@ -180,14 +188,16 @@ class ScheduleView(msgspec.Struct, frozen=True, kw_only=True):
     last_ms: int | None
     problem: str = ""
     recent: list[ScheduleOutcome] = []
+    blocked_by: str = ""
 
 
 async def list_schedule_views(journal: Journal) -> list[ScheduleView]:
     """Return the schedules of all services, ordered by name."""
     records = await schedules.list_schedules(cast(Log, without_payload_codec(journal)))
-    return [
+    views = [
         await _read_view(journal, name, records[name], LISTED_OUTCOMES) for name in sorted(records)
     ]
+    return [replace(view, recent=view.recent[:LISTED_OUTCOMES]) for view in views]
 
 
 async def _read_view(
@@ -200,12 +210,17 @@ async def _read_view(
     except ConfigurationError as error:  # its workers may know the time zone
         next_ms = None
         problem = str(error)
+    blocked_by = await _find_blocking_saga(journal, record)
+    triggered_ms = id_time_ms(TransactionId(record.triggered)) if record.triggered else 0
+    last_ms, last_saga = max((record.last_ms, record.last_saga), (triggered_ms, record.triggered))
     if record.paused:
         state = ScheduleState.PAUSED
     elif problem:
         state = ScheduleState.UNKNOWN
     elif next_ms is not None and now_ms() - next_ms > schedules.MISSED_AFTER_MS:
         state = ScheduleState.OVERDUE
+    elif blocked_by:
+        state = ScheduleState.BLOCKED
     else:
         state = ScheduleState.ACTIVE
     return ScheduleView(
@@ -218,21 +233,38 @@ async def _read_view(
         overlap=schedule.overlap,
         state=state,
         next_ms=None if record.paused else next_ms,
-        last_saga=record.last_saga,
-        last_ms=record.last_ms or None,
+        last_saga=last_saga,
+        last_ms=last_ms or None,
         problem=problem,
         recent=await _read_outcomes(journal, name, record, outcomes) if outcomes else [],
+        blocked_by=blocked_by,
     )
+
+
+async def _find_blocking_saga(journal: Journal, record: schedules.ScheduleRecord) -> str:
+    """Return the id of a saga that the schedule waits for and that needs an operator, if any."""
+    reader = SagaReader(journal, {})
+    for saga in record.awaited_sagas:
+        run = await journal.find_saga(saga)
+        if run is None or run.ended_ms is not None:
+            continue
+        view = await build_saga_view(reader, run)
+        search = BlockerSearch(reader, MAX_DESCENDANTS_PER_ROW)
+        child = await search.find(view.run, view.pending_children)
+        if view.parked or (child and child.severity == "error"):
+            return saga
+    return ""
 
 
 async def _read_outcomes(
     journal: Journal, name: str, record: schedules.ScheduleRecord, count: int
 ) -> list[ScheduleOutcome]:
-    """Return the retained sagas of the last `count` occurrences and last trigger, newest first.
+    """Return the retained sagas of the last `count` occurrences and triggers each, newest first.
 
     They are looked up by id, because a search would read the sagas of every other function too.
     """
-    ids = {record.last_saga, record.triggered} - {""}
+    triggered = record.triggered_sagas[:count]
+    ids = {record.last_saga, *triggered} - {""}
     with suppress(ConfigurationError):  # the view reports an unknown time zone
         times = record.schedule.list_latest(count, 0, record.last_ms)
         ids.update(schedules.format_occurrence_id(name, due_ms) for due_ms in times)
@@ -240,10 +272,10 @@ async def _read_outcomes(
     reader = SagaReader(journal, {})
     views = await asyncio.gather(*(build_saga_view(reader, run) for run in runs if run))
     views.sort(key=lambda view: (view.began_ms, view.saga), reverse=True)
-    return [_build_outcome(view) for view in views[:count]]
+    return [_build_outcome(view, view.saga in triggered) for view in views]
 
 
-def _build_outcome(view: SagaView) -> ScheduleOutcome:
+def _build_outcome(view: SagaView, triggered: bool) -> ScheduleOutcome:
     outcome = view.state.lower().replace("_", " ")
     if view.terminated:
         outcome = "terminated"
@@ -254,11 +286,11 @@ def _build_outcome(view: SagaView) -> ScheduleOutcome:
     elif outcome == "running" and view.activity == SLEEPING:
         outcome = SLEEPING
     failure = next(iter(view.failures), view.undone_by)
-    return ScheduleOutcome(view.saga, outcome, view.began_ms, view.ended_ms, failure)
+    return ScheduleOutcome(view.saga, outcome, view.began_ms, view.ended_ms, failure, triggered)
 
 
 async def find_schedule(journal: Journal, name: str, outcomes: int = 0) -> ScheduleView:
-    """Return one schedule with up to `outcomes` recent sagas, or raise `NoSuchSchedule`."""
+    """Return one schedule with `outcomes` recent sagas of each kind, or raise `NoSuchSchedule`."""
     records = await schedules.list_schedules(cast(Log, without_payload_codec(journal)))
     if name in records:
         return await _read_view(journal, name, records[name], outcomes)

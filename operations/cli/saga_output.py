@@ -32,7 +32,7 @@ from syncpoint.coordinator.saga_outbox_inspection import WaitingSagaRow
 from syncpoint.coordinator.time_format import format_age, format_clock
 from syncpoint.saga.core.deadline import DEADLINE
 from syncpoint.saga.core.marks import join_names
-from syncpoint.saga.core.model import CHILD_STEP_PREFIX
+from syncpoint.saga.core.model import CHILD_STEP_PREFIX, SagaState
 from syncpoint.saga.core.status import QUEUED, SLEEPING
 from syncpoint.saga.core.timeline import DeliveryState, FailureGroup, StepLine, Work, WorkState
 from syncpoint.saga.journal.listing import ALL_LRAS, FINAL_STATES, PARKED, SagaSelection
@@ -139,21 +139,32 @@ def _format_command(saga: str, choice: SagaChoice) -> str:
     return format_command("sagas", choice.verb, saga, *step, *result, "--reason", "TEXT")
 
 
+def _describe_time_in_state(detail: SagaDetail) -> str:
+    """Return the state with the time spent in it, if that is known, or an ended saga's duration."""
+    timeline = detail.line
+    state = f"{timeline.state}, parked" if timeline.parked else str(timeline.state)
+    if timeline.ended_ms:
+        return f"{state} after {format_age((timeline.ended_ms - detail.began_ms) / 1000)}"
+    since_ms = timeline.state_ms
+    if timeline.parked and timeline.state is not SagaState.FAILED_TO_COMPENSATE:
+        since_ms = timeline.parked_ms
+    elif timeline.state is SagaState.RUNNING:
+        since_ms = detail.began_ms
+    if since_ms is not None:
+        state += f" for {format_age((now_ms() - since_ms) / 1000)}"
+    return f"{state}, now {detail.activity}" if detail.activity in (QUEUED, SLEEPING) else state
+
+
 def _print_saga(detail: SagaDetail, console: Console) -> None:
     timeline = detail.line
     started_ms = detail.began_ms
-    duration = (timeline.ended_ms or now_ms()) - started_ms
-    state = f"{timeline.state}, parked" if timeline.parked else str(timeline.state)
-    state += f" {'after' if timeline.ended_ms else 'for'} {format_age(duration / 1000)}"
-    if detail.activity in (QUEUED, SLEEPING):
-        state += f", now {detail.activity}"
     summary = detail.explain()
     blocker = detail.blocker
     labels = detail.labels | (blocker.unescaped if blocker else {})
     cause = timeline.cause
     if blocker and blocker.is_named_in(cause):
         cause = blocker.describe()
-    no_owner = "none while it waits" if timeline.unloaded else "none yet"
+    no_owner = "none while it waits" if timeline.unloaded or timeline.owners else "none yet"
     is_waiting = (
         timeline.awaits
         or timeline.until_ms
@@ -166,7 +177,7 @@ def _print_saga(detail: SagaDetail, console: Console) -> None:
         "label": detail.label,
         "function": detail.run.start.definition,
         "run": detail.run.start.run,
-        "state": state,
+        "state": _describe_time_in_state(detail),
         "status": summary.status,
         "next": summary.next,
         "started": format_clock(started_ms),

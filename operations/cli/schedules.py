@@ -12,6 +12,7 @@ from rich.console import Group
 from rich.table import Table
 
 from syncpoint._console import ExitCode, print_json, print_table, stdout_console
+from syncpoint.coordinator.runtime.commands import format_command
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.time_format import format_moment
 
@@ -70,6 +71,12 @@ def list_schedules(options: CommonOptions) -> int:
                 for saga in view.recent
             )
             console.print(f"Outcomes of {view.name}, newest first: {outcomes}.")
+        if view.blocked_by:
+            console.print(
+                f"Schedule {view.name} skips every occurrence until an operator acts on its saga: "
+                + format_command("sagas", "show", view.blocked_by),
+                soft_wrap=True,
+            )
         if view.problem:
             console.print(f"Schedule {view.name}: {view.problem}.")
     if any(view.state == ScheduleState.OVERDUE for view in views):

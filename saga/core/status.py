@@ -114,7 +114,8 @@ class SagaStatus(msgspec.Struct, frozen=True, kw_only=True):
         is_compensating = timeline.state is not SagaState.RUNNING
         is_idle = bool(timeline.awaits or timeline.until_ms is not None or timeline.is_idle)
         is_waiting = not operations and bool(is_idle or children or self.is_lra)
-        due_ms: int | None = max(self.began_ms, _last_change_ms(timeline))
+        changed_ms = find_unanswered_transition_ms(timeline) or _last_change_ms(timeline)
+        due_ms: int | None = max(self.began_ms, changed_ms)
         if timeline.parked:
             activity = SagaActivity.PARKED
             due_ms = None
@@ -126,7 +127,7 @@ class SagaStatus(msgspec.Struct, frozen=True, kw_only=True):
             activity = SagaActivity.COMPENSATING
         elif is_waiting and not timeline.retrying:
             activity = SagaActivity.WAITING
-            due_ms = _wakeup_ms(timeline)
+            due_ms = find_wakeup_ms(timeline)
         else:
             activity = SagaActivity.RUNNING
         return msgspec.structs.replace(
@@ -169,7 +170,13 @@ def _last_change_ms(timeline: Timeline) -> int:
     return max(times, default=0)
 
 
-def _wakeup_ms(timeline: Timeline) -> int | None:
+def find_unanswered_transition_ms(timeline: Timeline) -> int | None:
+    """Return when the saga last woke or changed its state, unless an operation has followed."""
+    at_ms = max(timeline.state_ms or 0, timeline.woken_ms or 0)
+    return at_ms if at_ms > _last_change_ms(timeline) else None
+
+
+def find_wakeup_ms(timeline: Timeline) -> int | None:
     """Return the earliest time of the next timer, an awaited event and a new cancellation."""
     times = [
         event.at_ms

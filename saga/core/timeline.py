@@ -30,6 +30,8 @@ from .model import (
     UNLOADED,
     AttemptFailed,
     CancelRequested,
+    ChildBlocked,
+    ChildEnded,
     CompensationCause,
     CompensationEnded,
     CompensationSkipped,
@@ -63,6 +65,11 @@ from .model import (
 from .state import SagaJournalState, StepState
 
 ENCODED_NOTICE = "payloads are encoded: set payload_codec to see them"
+
+_MAY_UNPARK = (SagaResumed, SagaCompensating, CancelRequested, StepMarked, CompensationSkipped)
+_MAY_UNBLOCK = (SagaResumed, StepMarked, CompensationSkipped, ChildEnded)
+_MAY_BLOCK = (SagaParked, ChildBlocked, StepEnded, CompensationEnded, CompensationSkipped)
+"""The events after which a saga can have become FAILED_TO_COMPENSATE."""
 
 
 class WorkState(StrEnum):
@@ -259,6 +266,10 @@ class Timeline(msgspec.Struct):
     """The class of `cause` and, if it is a step's undeclared error, that step."""
     skipped_cleanup: list[str] = msgspec.field(default_factory=list)
     """The steps that were not run because the function called them after its cancellation."""
+    state_ms: int | None = None
+    """When it entered `state`. None while it is RUNNING, or if its journal is encoded."""
+    woken_ms: int | None = None
+    """When it last stopped being idle or parked, and so needed a worker again."""
 
     def needs_owner(self, now_ms: int) -> bool:
         """Return False if it is enqueued, or unloaded and not yet due."""
@@ -338,9 +349,11 @@ class _TimelineBuilder:
         """The operators' marks, by their index in `Timeline.said`."""
         self._previous_owner = ""
         self._queued: dict[str, Work] = {}
+        self._awaits_load = False
+        self._blocked_ms: int | None = None
 
     def apply(self, event: JournalEvent, clock_ms: int) -> None:
-        self.state.apply(event, durable=True)
+        self._apply_to_state(event, clock_ms)
         self.timeline.unloaded = event == UNLOADED
         match event:
             case StepStarted(step, name, arguments):
@@ -374,9 +387,9 @@ class _TimelineBuilder:
                     self._queued.popitem()[1].awaited_limit = ""
                 self.timeline.owner = member
                 if member and not is_renewal:
-                    self.timeline.owners += 1
-                if self.timeline.unloaded:  # the load that follows is not a takeover
-                    self.timeline.owners -= 1
+                    self.timeline.owners += not self._awaits_load  # a load is not a takeover
+                    self._awaits_load = False
+                self._awaits_load |= self.timeline.unloaded
             case SagaFinished():
                 self._finish(event, clock_ms)
             case SagaCompensating(cause):
@@ -386,6 +399,29 @@ class _TimelineBuilder:
                 self.timeline.parked_ms = clock_ms
             case _:
                 self._apply_external(event, clock_ms)
+
+    def _apply_to_state(self, event: JournalEvent, clock_ms: int) -> None:
+        """Apply an event to the state, and note the times of its transitions."""
+        state = self.state
+        timeline = self.timeline
+        was_idle = state.idle is not None
+        was_running = state.cause is None
+        was_parked = timeline.parked_ms is not None
+        # Computing the state takes time for each step, so only the events that matter do it.
+        was_blocked = (
+            isinstance(event, _MAY_UNBLOCK)
+            and (was_parked or bool(state.children.blocked))
+            and state.state is SagaState.FAILED_TO_COMPENSATE
+        )
+        state.apply(event, durable=True)
+        if (was_idle and state.idle is None) or (was_parked and isinstance(event, _MAY_UNPARK)):
+            timeline.woken_ms = clock_ms
+        if was_running and state.cause is not None:
+            timeline.state_ms = self._blocked_ms = clock_ms
+        elif was_blocked and state.state is SagaState.COMPENSATING:
+            timeline.state_ms = clock_ms
+        elif not was_blocked and isinstance(event, _MAY_BLOCK):
+            self._blocked_ms = clock_ms
 
     def _apply_external(self, event: JournalEvent, clock_ms: int) -> None:
         match event:
@@ -446,6 +482,10 @@ class _TimelineBuilder:
         timeline = self.timeline
         state = self.state
         timeline.state = state.state
+        if state.done is not None:
+            timeline.state_ms = timeline.ended_ms
+        elif timeline.state is SagaState.FAILED_TO_COMPENSATE:
+            timeline.state_ms = self._blocked_ms
         timeline.skipped_cleanup = state.skipped_cleanup
         timeline.steps = list(self._steps.values())
         for work in self._queued.values():

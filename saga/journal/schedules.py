@@ -38,6 +38,7 @@ SPACE = "schedule"
 MISSED_AFTER_MS = 60_000
 """An occurrence that is less late always starts, so a failover loses none."""
 MAX_CATCH_UP = 1_000
+MAX_TRIGGERED = 20
 
 ALIASES = {
     "@hourly": "0 * * * *",
@@ -183,6 +184,7 @@ class ScheduleRecord(msgspec.Struct, frozen=True):
         claimed: The occurrences that must start, and may have.
         last_saga: The id of the latest claimed occurrence, and `last_ms` its time.
         triggered: The id of the saga that an operator started last.
+        triggered_before: The ids of some before that, newest first. Release 0.9.0 drops them.
         former_service: The service before it was renamed, whose processes may still run.
     """
 
@@ -199,6 +201,18 @@ class ScheduleRecord(msgspec.Struct, frozen=True):
     paused: bool = False
     removed: bool = False
     former_service: ServiceIdentity | None = None
+    triggered_before: tuple[str, ...] = ()
+
+    @property
+    def triggered_sagas(self) -> list[str]:
+        """The ids of the latest sagas that operators started, newest first."""
+        return [saga for saga in (self.triggered, *self.triggered_before) if saga]
+
+    @property
+    def awaited_sagas(self) -> list[str]:
+        """The ids of the sagas during which occurrences are skipped."""
+        latest = (self.last_saga, self.triggered) if self.schedule.overlap == "skip" else ()
+        return [saga for saga in latest if saga]
 
     @property
     def next_ms(self) -> int | None:
@@ -300,7 +314,8 @@ async def trigger_schedule(
                 f"schedule {name} has been triggered since the preview: check saga "
                 f"{record.triggered}, and preview again to start another"
             )
-        return replace(record, triggered=run)
+        before = [saga for saga in record.triggered_sagas if saga != run]
+        return replace(record, triggered=run, triggered_before=tuple(before[: MAX_TRIGGERED - 1]))
 
     record = await _update(log, name, trigger)
     await journal.start_saga(replace(record.build_start(run, run, now_ms), due_ms=now_ms))

@@ -32,6 +32,7 @@ from .consumers import get_consumer_page
 from .schemas import AttentionGroup, AttentionItem, AttentionList
 
 _PARKED_NEXT_STEP = "Fix the cause and resume the saga, or choose another action on its page."
+_PARKED_LRA_NEXT_STEP = "Repair the participant and retry, or choose another action on its page."
 _SAGA_NEXT_STEPS = {
     "failing step": (
         "It is retried automatically. Fix the cause, or end it on the saga's page: mark the step "
@@ -45,12 +46,12 @@ _SAGA_NEXT_STEPS = {
         "It is retried automatically. Repair the participant, or skip it if it is permanently gone."
     ),
     "no worker": (
-        "Start a process of its service, which continues it, or terminate the saga. If one is "
-        "running, look on the saga's page for a step or remote declaration that it lacks."
+        "Start a process of its service, which continues it. If one is running, look on the "
+        "saga's page for a step or remote declaration that it lacks."
     ),
     "not picked up": (
         "Start a worker that has this function, and check the function's and the service's name. "
-        "If one is running, read its warnings. Otherwise terminate the saga."
+        "If one is running, read its warnings. Otherwise cancel the saga."
     ),
     WAITING_ROW: (
         "Start a worker that has this function and this database, and check the function's and the "
@@ -221,8 +222,9 @@ def _saga_item(saga: StuckSaga, poll: PollResult) -> AttentionItem:
     kind = classify_stuck(saga)
     root = poll.services.find_root(status)
     is_child = root.run != status.run
-    since_ms = (status.due_ms if saga.is_unowned else None) or status.began_ms
-    next_step = _SAGA_NEXT_STEPS.get(kind) or find_next_step(status.parked) or _PARKED_NEXT_STEP
+    since_ms = (status.due_ms if saga.is_unowned else status.parked_ms) or status.began_ms
+    if_parked = _PARKED_LRA_NEXT_STEP if status.is_lra else _PARKED_NEXT_STEP
+    next_step = _SAGA_NEXT_STEPS.get(kind) or find_next_step(status.parked) or if_parked
     if status.parked.startswith(RAISED_PAST_PIVOT):
         next_step = PAST_PIVOT_NEXT_STEP
     return AttentionItem(

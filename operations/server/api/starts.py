@@ -124,7 +124,7 @@ async def show_schedule(journal: Journal, name: str) -> ScheduleResponse:
     """Return one schedule."""
     view = await _or_problem(starts.find_schedule(journal, name, DETAILED_OUTCOMES))
     needless = ["pause" if view.state == ScheduleState.PAUSED else "resume"]
-    if view.state == ScheduleState.ACTIVE:
+    if view.state in (ScheduleState.ACTIVE, ScheduleState.BLOCKED):
         needless.append("remove")
     if view.problem:
         needless.append("trigger")

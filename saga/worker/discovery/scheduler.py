@@ -282,8 +282,7 @@ class Scheduler:
         return True
 
     async def _is_running(self, record: ScheduleRecord) -> bool:
-        sagas = filter(None, (record.last_saga, record.triggered))
-        runs = [await self._journal.find_saga(saga) for saga in sagas]
+        runs = [await self._journal.find_saga(saga) for saga in record.awaited_sagas]
         return any(run is not None and run.ended_ms is None for run in runs)
 
     async def _start_claimed(self, name: str, record: ScheduleRecord, value: RegisterValue) -> None:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from pathlib import Path
 
 import uuid_utils
 
 from syncpoint.coordinator.log.sqlite import SQLiteLog
-from syncpoint.coordinator.model import MemberId, RunId, SagaStart
+from syncpoint.coordinator.model import MemberId, RunId, SagaStart, id_floor
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.saga.core.model import (
     JournalEntry,
@@ -25,6 +26,8 @@ from syncpoint.saga.journal import codec
 
 OWNER = MemberId("a" * 16)
 
+Events = JournalEvent | tuple[JournalEvent, ...]
+
 
 class JournalFile:
     """A SQLite log with saga journals, and its configuration file."""
@@ -34,25 +37,29 @@ class JournalFile:
         self.config = directory / "syncpoint.toml"
         self.config.write_text(f'cluster = "shop"\nlog = "sqlite:///{self.log}"\n')
 
-    def write(self, saga: str, *events: JournalEvent | tuple[JournalEvent, ...]) -> RunId:
+    def write(self, saga: str, *events: Events) -> RunId:
         """Write an owned saga with one entry for each event or tuple of events."""
         run = RunId(str(uuid_utils.uuid7()))
-        asyncio.run(
-            self._write(SagaStart(saga, run, "place_order"), (OwnerChanged(OWNER), *events))
-        )
+        entries = [(0, entry) for entry in (OwnerChanged(OWNER), *events)]
+        asyncio.run(self._write(SagaStart(saga, run, "place_order"), entries))
         return run
 
-    async def _write(
-        self, start: SagaStart, entries: tuple[JournalEvent | tuple[JournalEvent, ...], ...]
-    ) -> None:
+    def write_past(self, saga: str, *entries: tuple[int, Events]) -> None:
+        """Write a saga whose entries each have an age in seconds. It began with the first one."""
+        age = entries[0][0]
+        run = RunId(id_floor(now_ms() - age * 1000)[:-12] + uuid_utils.uuid7().hex[-12:])
+        start = SagaStart(saga, run, "place_order")
+        asyncio.run(self._write(start, [(age, OwnerChanged(OWNER)), *entries]))
+
+    async def _write(self, start: SagaStart, entries: Sequence[tuple[int, Events]]) -> None:
         log = SQLiteLog(str(self.log))
         await log.open()
         try:
             await log.start_saga(start)
-            for number, events in enumerate(entries):
+            for number, (age, events) in enumerate(entries):
                 entry = JournalEntry(
                     WriterToken("b" * 16),
-                    now_ms(),
+                    now_ms() - age * 1000,
                     events if isinstance(events, tuple) else (events,),
                 )
                 last = isinstance(entry.events[-1], SagaFinished)
