@@ -51,14 +51,12 @@ from .sagas import (
 )
 from .search import SearchQuery, search
 from .services import ServiceQuery, ServiceResponse, show_service
+from .transaction_list import TransactionListQuery, read_transaction_page
 from .transactions import (
     ActionRequest,
     BulkTransactionRequest,
     ResolveRequest,
     TransactionActions,
-    TransactionQuery,
-    list_finished,
-    list_transactions,
     show_transaction,
 )
 
@@ -167,11 +165,9 @@ async def _service(context: APIContext, target: str, request: ServiceQuery) -> S
 
 
 async def _transactions(
-    context: APIContext, target: str, request: TransactionQuery
+    context: APIContext, target: str, request: TransactionListQuery
 ) -> schemas.TransactionPage:
-    if request.state is not None and request.state.selects_finished:
-        return await list_finished(context.coordinator, context.poller.latest, request)
-    return list_transactions(context.poller.latest, request)
+    return await read_transaction_page(context.coordinator, context.poller.latest, request)
 
 
 async def _transaction(
@@ -307,7 +303,7 @@ QUERY_ENDPOINTS = (
         "/transactions",
         "transactions",
         "Transactions, including recently finished ones",
-        TransactionQuery,
+        TransactionListQuery,
         schemas.TransactionPage,
         _transactions,
     ),

@@ -12,10 +12,12 @@ import pytest
 from syncpoint import ConfigurationError
 from syncpoint._operations.cli import app
 from syncpoint.coordinator.runtime.commands import (
+    DJANGO_APPLICATION,
     complete_commands,
     format_command,
     remove_options,
     set_invocation,
+    suggest_worker,
 )
 from syncpoint.coordinator.runtime.log_setup import emit
 
@@ -59,6 +61,14 @@ def test_config_accompanies_app_only_for_commands_that_accept_both() -> None:
     set_invocation("shop:coordinator", "a.toml")
     assert format_command("check") == "syncpoint check --app shop:coordinator --config a.toml"
     assert format_command("list") == "syncpoint list --app shop:coordinator"
+
+
+def test_worker_command_names_an_application_and_never_a_configuration_file() -> None:
+    assert complete_commands("`syncpoint worker`") == "`syncpoint worker --app MODULE:COORDINATOR`"
+    set_invocation("shop:coordinator", "a.toml")
+    assert suggest_worker() == "`syncpoint worker --app shop:coordinator`"
+    set_invocation(DJANGO_APPLICATION)
+    assert suggest_worker() == "`python manage.py syncpoint worker`"
 
 
 @pytest.mark.parametrize("text", ['log = "memory:"', "not TOML"])
