@@ -35,6 +35,7 @@ from syncpoint.coordinator.model import (
     BranchId,
     BranchOutcome,
     BranchOutcomeKind,
+    BranchSession,
     LogId,
     MemberId,
     Outcome,
@@ -61,6 +62,7 @@ from syncpoint.coordinator.participant import (
     Participant,
     ParticipantBinding,
     ResourceBranchState,
+    SessionState,
     SharedMetadata,
     WaitReporter,
 )
@@ -145,7 +147,9 @@ __all__ = [
 ]
 
 # For the built-in adapters; these are not public.
+_BranchSession = BranchSession
 _Connector = Connector
+_SessionState = SessionState
 _current_reader = current_reader
 _get_call_tables = get_call_tables
 _mask_literals = mask_literals

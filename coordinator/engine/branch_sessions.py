@@ -7,19 +7,22 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from ..model import Branch, BranchSession
-from ..participant import Participant, RunningBranchReporter
+from ..model import Branch, BranchId, BranchSession
+from ..participant import Participant, RunningBranchReporter, SessionOwner
 
 MAX_PUBLISHED_SESSIONS = 500
 """Keeps a heartbeat small. The oldest transactions are listed first."""
 
 
 class BranchSessionLister:
-    """Collects the sessions for one heartbeat."""
+    """Collects the sessions for one heartbeat, with the details in `identified`."""
 
-    def __init__(self, participants: Mapping[str, Participant]) -> None:
+    def __init__(
+        self, participants: Mapping[str, Participant], identified: Mapping[BranchId, BranchSession]
+    ) -> None:
+        self._identified = identified
         self._participants = participants
-        self._reporters: dict[str, RunningBranchReporter | None] = {}
+        self._reporters: dict[str, RunningBranchReporter | SessionOwner | None] = {}
         self._remaining = MAX_PUBLISHED_SESSIONS
 
     def list_sessions(self, branches: Iterable[Branch]) -> tuple[BranchSession, ...]:
@@ -27,7 +30,7 @@ class BranchSessionLister:
         if self._remaining <= 0:
             return ()
         sessions = tuple(
-            session
+            self._identified.get(branch.id, session)
             for branch in branches
             if (reporter := self._get_reporter(branch.participant))
             and (session := reporter.find_session(branch.xid))
@@ -35,10 +38,12 @@ class BranchSessionLister:
         self._remaining -= len(sessions)
         return sessions
 
-    def _get_reporter(self, name: str) -> RunningBranchReporter | None:
+    def _get_reporter(self, name: str) -> RunningBranchReporter | SessionOwner | None:
         if name not in self._reporters:  # checking a protocol is slow
             participant = self._participants.get(name)
             self._reporters[name] = (
-                participant if isinstance(participant, RunningBranchReporter) else None
+                participant
+                if isinstance(participant, RunningBranchReporter | SessionOwner)
+                else None
             )
         return self._reporters[name]

@@ -24,6 +24,7 @@ from .ids import IdSource
 from .limiter import ConcurrencyLimiter
 from .names import TransactionNames
 from .participants import OpenParticipants
+from .slow_transactions import SlowTransactionWatch
 from .statistics.stats import CoordinatorStats, count_stalled
 
 PUBLISH_AFTER_SECONDS = 1.0
@@ -47,6 +48,7 @@ class WorkReporter:
         limiter: ConcurrencyLimiter,
         log_limiter: ConcurrencyLimiter,
         deadlocks: DeadlockDetector,
+        slow: SlowTransactionWatch,
     ) -> None:
         self.is_daemon = False
         """True if this process only recovers for others and starts no transactions."""
@@ -66,6 +68,7 @@ class WorkReporter:
         self._limiter = limiter
         self._log_limiter = log_limiter
         self._deadlocks = deadlocks
+        self._slow = slow
         self._remote_prepared: dict[TransactionId, tuple[float, float]] = {}
         """For each caller's transaction, when to stop listing it and its deadline, in loop time."""
         # A reopened coordinator has already published its counts under another member id.
@@ -116,7 +119,13 @@ class WorkReporter:
     def describe(self, heartbeat: Heartbeat) -> Heartbeat:
         """Return the heartbeat with the current work, which publishes the ids that it lists."""
         now = self._loop.time()
-        in_flight = self._publish_in_flight(now)
+        lister = BranchSessionLister(self._participants(), self._slow.identified)
+        in_flight = self._publish_in_flight(now, lister)
+        calls = [
+            _describe_flight(each.driver, now, lister)
+            for each in self._deadlocks.list_open(now - PUBLISH_AFTER_SECONDS)
+            if each.is_callee and each.driver.core.branches
+        ]
         running = [
             (now - driver.started_at, driver.deadline - driver.started_at)
             for driver in self._drivers.values()
@@ -129,6 +138,7 @@ class WorkReporter:
         return replace(
             heartbeat,
             in_flight=in_flight,
+            calls=calls,
             counters=self._stats.heartbeat_counters(),
             transaction_count=len(running),
             is_daemon=self.is_daemon,
@@ -146,10 +156,11 @@ class WorkReporter:
             saga_slots_used=sum(count() for count in self._stats.sagas.used_slots.values()),
         )
 
-    def _publish_in_flight(self, now: float) -> list[InFlightTransaction]:
+    def _publish_in_flight(
+        self, now: float, lister: BranchSessionLister
+    ) -> list[InFlightTransaction]:
         in_flight = []
         participants = self._participants()
-        lister = BranchSessionLister(participants)
         activity = self._deadlocks.list_activity(now - PUBLISH_AFTER_SECONDS)
         for driver in self._drivers.values():
             # A listed id needs a recorded commit. Leave out the short transactions, which
@@ -163,20 +174,8 @@ class WorkReporter:
             if driver.core.private and not driver.core.decided:
                 # Anyone who can read the id may request an abort, so the commit must be recorded.
                 driver.post(Published(by_heartbeat=True))
-            branches = tuple(branch.participant for branch in driver.core.branches)
-            remaining = max(driver.deadline - now, 0.0)
-            in_flight.append(
-                InFlightTransaction(
-                    driver.core.id,
-                    remaining,
-                    driver.core.phase.value,
-                    branches,
-                    driver.locks,
-                    description=driver.encode_description(),
-                    activity=activity.get(driver),
-                    sessions=lister.list_sessions(driver.core.branches),
-                )
-            )
+            flight = _describe_flight(driver, now, lister)
+            in_flight.append(replace(flight, activity=activity.get(driver)))
         self._remote_prepared = {
             name: entry for name, entry in self._remote_prepared.items() if entry[0] > now
         }
@@ -190,3 +189,20 @@ class WorkReporter:
         """Return the longest current wait, in seconds, for each awaited lock."""
         waits = sorted(self.awaited_locks.values(), key=lambda wait: -wait[1])
         return {name: now - since for name, since in waits[-MAX_REPORTED_LOCK_WAITS:]}
+
+
+def _describe_flight(
+    driver: TransactionDriver, now: float, lister: BranchSessionLister
+) -> InFlightTransaction:
+    branches = driver.core.branches
+    return InFlightTransaction(
+        driver.core.id,
+        max(driver.deadline - now, 0.0),
+        driver.core.phase.value,
+        tuple(branch.participant for branch in branches),
+        driver.locks,
+        description=driver.encode_description(),
+        sessions=lister.list_sessions(branches),
+        own_locks=driver.own_locks,
+        called=tuple(each.participant for each in branches if each.id in driver.remote_branches),
+    )

@@ -22,7 +22,7 @@ from typing import Protocol
 import msgspec
 
 from ..errors import ProtocolError
-from ..model import BranchSession, MemberId, TransactionId
+from ..model import BranchSession, HeldLock, MemberId, TransactionId
 
 MEMBER_ID_PATTERN = re.compile(r"[0-9a-f]{16}")
 POLL_SECONDS = 0.25
@@ -67,6 +67,10 @@ class InFlightTransaction(msgspec.Struct, frozen=True):
     """The server sessions of its open branches, as far as they are known."""
     activity: Sequence[tuple[str, str, bool]] | None = None
     """The participant, session and `is_call` of each `BranchActivity`, or None if unknown."""
+    own_locks: tuple[HeldLock, ...] | None = None
+    """Those of `locks` that its function has acquired with `lock=`. None in release 0.9.0."""
+    called: tuple[str, ...] = ()
+    """Those of `branches` that called services have prepared."""
 
 
 class MemberCounters(msgspec.Struct, frozen=True):
@@ -213,6 +217,12 @@ class Heartbeat(msgspec.Struct, frozen=True):
     """True if it asks the others to order their one-phase commits; see `backups`."""
     followed_backups: Mapping[MemberId, int] = msgspec.field(default_factory=dict)
     """Its `BackupBarrier.followed`."""
+    calls: Sequence[InFlightTransaction] = ()
+    """The slow calls that it is serving, which have not voted."""
+    silent_work: Mapping[MemberId, Sequence[InFlightTransaction]] = msgspec.field(
+        default_factory=dict
+    )
+    """The last transactions and calls of members that it presumes dead, but may only be frozen."""
 
 
 class Assignment(msgspec.Struct, frozen=True):

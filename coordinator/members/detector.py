@@ -31,7 +31,7 @@ from ..stores.operations import (
     KVTransactionResult,
     OperationResult,
 )
-from .base import Heartbeat, advance_clock
+from .base import Heartbeat, InFlightTransaction, advance_clock
 from .keys import (
     KEEPALIVE_SECONDS,
     MemberKeys,
@@ -56,6 +56,8 @@ DISCONNECTED_SHARE = 2 / 3
 CONNECTION_CHECK_SECONDS = 0.5
 MAX_REMOVED = 100
 MAX_LAST_HEARTBEATS = 1000
+OVERDUE_BRANCH_SECONDS = 10.0
+"""The time after a deadline within which recovery ends the sessions of a silent member."""
 
 
 class _ObservedMember(msgspec.Struct):
@@ -199,6 +201,15 @@ class FailureDetector:
         ]
 
     @property
+    def silent(self) -> dict[MemberId, Heartbeat]:
+        """The members that are presumed dead, although their processes may still exist."""
+        return {
+            member: observed.heartbeat
+            for member, observed in self._members.items()
+            if observed.is_dead and observed.dead_after and member != self._own
+        }
+
+    @property
     def is_settled(self) -> bool:
         """True once every member is either confirmed alive or presumed dead."""
         return all(observed.is_confirmed or observed.is_dead for observed in self._members.values())
@@ -236,6 +247,8 @@ class MemberView:
         self._read_at = -math.inf
         self._last_heartbeats: dict[MemberId, tuple[bytes, float]] = {}
         """The last fresh heartbeats and when they were first seen; kept for silent members."""
+        self._silent_work: dict[MemberId, tuple[list[InFlightTransaction], float]] = {}
+        """What silent members were running, and until when its sessions may hold locks."""
 
     @property
     def is_watcher(self) -> bool:
@@ -283,6 +296,22 @@ class MemberView:
         age = asyncio.get_running_loop().time() - received_at
         return advance_clock(decode_heartbeat(value), age)
 
+    def list_silent_work(self, now: float) -> dict[MemberId, list[InFlightTransaction]]:
+        """Return `Heartbeat.silent_work`, which outlasts the deletion of those members' keys."""
+        self._silent_work = {
+            member: entry for member, entry in self._silent_work.items() if now < entry[1]
+        }
+        return {member: flights for member, (flights, _) in self._silent_work.items()}
+
+    def _remember_silent_work(self, now: float) -> None:
+        for member in self._silent_work and self.detector.heartbeats():
+            self._silent_work.pop(member, None)
+        for member, heartbeat in self.detector.silent.items():
+            listed = (*heartbeat.in_flight, *heartbeat.calls)
+            if flights := [flight for flight in listed if flight.sessions or flight.own_locks]:
+                seconds = max(flight.seconds_left for flight in flights) + OVERDUE_BRANCH_SECONDS
+                self._silent_work.setdefault(member, (flights, now + seconds))
+
     def _remember_heartbeats(self, now: float) -> None:
         for pair in self.detector.confirmed:
             member = parse_member_id(pair.key)
@@ -320,3 +349,4 @@ class MemberView:
                 server, connections = await self.store.read_connections()
                 for suspect in remote:
                     suspect.note_connections(server, connections)
+        self._remember_silent_work(now)

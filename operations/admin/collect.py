@@ -30,7 +30,7 @@ from syncpoint.coordinator.log.base import Log, UndecodableRecord, scan_all_reco
 from syncpoint.coordinator.log.incidents import is_restore, pending_promotions
 from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.members.base import Heartbeat
-from syncpoint.coordinator.model import Branch, MemberId, TransactionId, Xid, id_floor
+from syncpoint.coordinator.model import Branch, MemberId, TransactionId, Verdict, Xid, id_floor
 from syncpoint.coordinator.participant import BranchStateReporter
 from syncpoint.coordinator.runtime.commands import complete_commands
 from syncpoint.coordinator.runtime.scheduling import system_ms
@@ -38,6 +38,7 @@ from syncpoint.saga.core.model import AttemptRetried, CompensationStarted, StepS
 from syncpoint.saga.journal import store
 from syncpoint.saga.journal.envelopes import with_payload_codec
 
+from .lock_holders import find_holdings, list_open_work
 from .transaction_views import ClusterSnapshot, TransactionViewState, build_view
 
 BATCH_SIZE = 500
@@ -143,6 +144,8 @@ async def _collect(
     else:
         changed = {only}
         await _read_records(engine.log, snapshot, changed)
+    await _find_lock_holders(engine, snapshot, only)
+    changed |= snapshot.holders.keys() | previous.holders.keys()
     _track_completing(snapshot, previous, only, started_at, engine.loop.time())
     changed |= snapshot.overdue ^ previous.overdue
     snapshot.foreign = await _find_foreign(engine, snapshot)
@@ -161,6 +164,30 @@ async def _collect(
         len(snapshot.members.keys() - {engine.member}) + engine.cluster.runs_recovery
     )
     return snapshot
+
+
+async def _find_lock_holders(
+    engine: TransactionEngine, snapshot: ClusterSnapshot, only: TransactionId | None
+) -> None:
+    """Add what aborted transactions still hold, and the transactions of silent members."""
+    work = [
+        each for each in list_open_work(snapshot.members) if only in (None, each[1].transaction)
+    ]
+    unlisted = {flight.transaction for _, flight in work} - snapshot.in_flight.keys()
+    await _read_records(engine.log, snapshot, unlisted - snapshot.records.keys())
+
+    def is_checked(member: MemberId, transaction: TransactionId) -> bool:
+        if (record := snapshot.records.get(transaction)) is None:
+            return member not in snapshot.members
+        return record.decision.verdict is Verdict.ABORT
+
+    work = [(member, flight) for member, flight in work if is_checked(member, flight.transaction)]
+    for holding in await find_holdings(engine, work, snapshot.unreachable):
+        known = snapshot.holders.get(holding.transaction, ())
+        snapshot.holders[holding.transaction] = (*known, holding.holder)
+    for member, flight in work:
+        if flight.transaction in snapshot.holders:
+            snapshot.in_flight.setdefault(flight.transaction, (member, flight))
 
 
 def _track_completing(

@@ -16,11 +16,11 @@ from syncpoint.coordinator.log.incidents import is_repaired
 from syncpoint.coordinator.model import MemberId, TransactionId, Verdict, Xid
 from syncpoint.coordinator.runtime.commands import complete_commands, format_command
 
+from .lock_holders import describe_holders
 from .transaction_views import (
     AwaitedService,
     BranchViewState,
     ClusterSnapshot,
-    ObservedPhase,
     TransactionView,
     TransactionViewState,
 )
@@ -259,12 +259,20 @@ def _next_for_in_flight(
     snapshot: ClusterSnapshot,
     settings: Settings,
 ) -> NextTransactionAction:
-    if view.phase == ObservedPhase.ABORTED and view.seconds_left is not None:
+    abort = [format_command("resolve", view.transaction, "abort", "--reason", "TEXT")]
+    if view.keeps_locks:
         return NextTransactionAction(
-            "it cannot commit any more. Its owner keeps its locks until its function returns, for "
-            f"at most {view.seconds_left:.0f} s; to free them now end its database sessions",
-            NextActor.OWNER,
-            view.seconds_left,
+            f"it cannot commit any more, but {describe_holders(view.holders)}. Its owner releases "
+            "them within seconds if it responds. Otherwise abort it again, or end those sessions",
+            NextActor.PERSON,
+            commands=abort,
+        )
+    if view.holders:
+        return NextTransactionAction(
+            f"its process is silent, and {describe_holders(view.holders)}. Recovery ends its "
+            "sessions after its deadline. It can be aborted now",
+            NextActor.SWEEP,
+            commands=abort,
         )
     if verdict is not None:
         return NextTransactionAction(
@@ -273,7 +281,6 @@ def _next_for_in_flight(
             NextActor.OWNER,
             settings.max_backoff,
         )
-    abort = [format_command("resolve", view.transaction, "abort", "--reason", "TEXT")]
     if view.seconds_left is not None:
         remaining = view.seconds_left
         return NextTransactionAction(

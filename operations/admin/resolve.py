@@ -8,6 +8,7 @@ irrevocably before the branch is touched. A dry run performs the same checks and
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import re
 from collections.abc import Mapping
@@ -54,11 +55,12 @@ from syncpoint.coordinator.participant import OptionalLastResource, Participant
 from syncpoint.coordinator.passwords import mask_passwords
 from syncpoint.coordinator.runtime.commands import complete_commands, format_command
 from syncpoint.coordinator.runtime.log_setup import log_transaction
-from syncpoint.coordinator.runtime.scheduling import now_ms
+from syncpoint.coordinator.runtime.scheduling import now_ms, stop_tasks
 from syncpoint.coordinator.time_format import format_age
 
 from .collect import strip_unreachable_prefix, take_snapshot
 from .detail import parse_id
+from .lock_holders import LockHolder, describe_holders, free_locks, free_locks_later
 from .next_action import DECLARED_LOST, LOST, forget_command
 from .transaction_views import ClusterSnapshot
 
@@ -180,6 +182,7 @@ class Resolution(msgspec.Struct, frozen=True):
     left: str = ""
     outcome: BranchOutcome | None = None
     decision: OperatorDecision | None = None
+    holders: list[LockHolder] = []
 
 
 class ResolveRejected(Exception):
@@ -226,11 +229,16 @@ def parse_order(
 
 
 async def resolve(
-    coordinator: Coordinator, order: ResolveOrder, snapshot: ClusterSnapshot | None = None
+    coordinator: Coordinator,
+    order: ResolveOrder,
+    snapshot: ClusterSnapshot | None = None,
+    *,
+    waits_for_locks: bool = True,
 ) -> Resolution:
     """Carry out an order on an open coordinator.
 
     Aborts that share a recent `snapshot` take their branches from it, instead of scanning again.
+    Without `waits_for_locks`, the locks of a running function are released in the background.
 
     Raises:
         ResolveRejected: The order conflicts with the recorded state.
@@ -238,7 +246,7 @@ async def resolve(
             anything was recorded.
     """
     if order.branch is None:
-        return await _abort(coordinator, order, snapshot)
+        return await _abort(coordinator, order, snapshot, waits_for_locks)
     if order.verb == LOST:
         return await _declare_lost(coordinator, order)
     return await _resolve_branch(coordinator, order)
@@ -258,7 +266,10 @@ async def _read_record(log: Log, transaction: TransactionId) -> DecisionRecord |
 
 
 async def _abort(
-    coordinator: Coordinator, order: ResolveOrder, snapshot: ClusterSnapshot | None
+    coordinator: Coordinator,
+    order: ResolveOrder,
+    snapshot: ClusterSnapshot | None,
+    waits_for_locks: bool,
 ) -> Resolution:
     async def find_branches() -> tuple[list[Branch], Mapping[str, str]]:
         if snapshot is not None:
@@ -284,8 +295,18 @@ async def _abort(
     if record is not None:
         # The log keeps the first decision, which may be the owner's commit.
         _ensure_aborted(record)
-    held, unreachable = await find_branches()
-    pending = "" if order.dry_run else await _roll_back(engine, order.transaction, held)
+    is_running = snapshot is not None and order.transaction in snapshot.in_flight
+    freeing = None
+    if waits_for_locks and not order.dry_run:  # not delayed by a participant that hangs
+        freeing = asyncio.create_task(free_locks(engine, order.transaction))
+    elif is_running and not order.dry_run:
+        engine.run_until_closed(free_locks_later(engine, order.transaction))
+    try:
+        held, unreachable = await find_branches()
+        pending = "" if order.dry_run else await _roll_back(engine, order.transaction, held)
+        holders = await freeing if freeing else []
+    finally:
+        await stop_tasks([freeing] if freeing else [])
     for name, cause in sorted(unreachable.items()):
         pending = pending or (
             f"{_describe_unreachable(name, cause)}; its branches of {order.transaction} "
@@ -295,21 +316,12 @@ async def _abort(
     abort = "would be proposed" if record is None else "is recorded"
     done = "to be rolled back" if order.dry_run or pending else "rolled back"
     ended = f"{done} in {names}" if names else "nothing of it is prepared"
-    ended += await _owner_locks_note(engine, order.transaction)
+    if holders:
+        pending = "; ".join(filter(None, (describe_holders(holders), pending)))
+    elif is_running and freeing is None:
+        ended += f"; its locks {'would be' if order.dry_run else 'are being'} released"
     summary = f"transaction {order.transaction}: abort {abort}; {ended}"
-    return Resolution(summary, held, pending, decision=decision)
-
-
-async def _owner_locks_note(engine: TransactionEngine, transaction: TransactionId) -> str:
-    """Return a note that the owner still holds locks, for operators who abort to unblock others."""
-    for heartbeat in (await engine.members.alive()).values():
-        for flight in heartbeat.in_flight:
-            if flight.transaction == transaction and flight.phase == Phase.ACTIVE:
-                return (
-                    "; its owner keeps its locks until its function returns, for at most "
-                    f"{flight.seconds_left:.0f} s"
-                )
-    return ""
+    return Resolution(summary, held, pending, decision=decision, holders=holders)
 
 
 async def _check_above_horizon(log: Log, transaction: TransactionId) -> None:

@@ -50,6 +50,8 @@ from syncpoint.coordinator.runtime.payloads import Payloads
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.transaction.remote import CALLED_NAME
 
+from .lock_holders import LockHolder
+
 
 class TransactionViewState(StrEnum):
     """A transaction's state.
@@ -116,7 +118,8 @@ class TransactionView(msgspec.Struct, frozen=True, gc=False):
     """An operator's view of one transaction.
 
     `owner` is the member that started it, or empty if unknown. `seconds_left` (until its deadline)
-    and `locks` (under which it commits) are set only if the owner has published them.
+    and `locks` (under which it commits) are set only if the owner has published them. `holders` has
+    what its function still holds after a recorded abort, or while its owner is presumed dead.
 
     While the owner runs the transaction, it reports the phase. Otherwise the phase is prepared
     (nothing is recorded), open (the same, but the branches may not have voted), committing, rolling
@@ -134,6 +137,15 @@ class TransactionView(msgspec.Struct, frozen=True, gc=False):
     why_unreadable: str = ""
     locks: tuple[str, ...] = ()
     description: TransactionDescription = UNNAMED
+    holders: tuple[LockHolder, ...] = ()
+
+    @property
+    def keeps_locks(self) -> bool:
+        """True if it is aborted, but its function's locks are not free yet."""
+        return bool(self.holders) and self.phase in (
+            ObservedPhase.ABORTED,
+            ObservedPhase.ROLLING_BACK,
+        )
 
     @property
     def age_seconds(self) -> float:
@@ -238,6 +250,7 @@ class ClusterSnapshot(msgspec.Struct, dict=True):
         completing: When each decided and unfinished transaction was first seen so, in loop time.
         overdue: The part of `completing` that is in doubt even if its owner is alive.
         names: The catalog of the services that prepared branches.
+        holders: The non-empty values of `TransactionView.holders`.
     """
 
     configured: Collection[str] = frozenset()
@@ -262,6 +275,7 @@ class ClusterSnapshot(msgspec.Struct, dict=True):
     completing: Mapping[TransactionId, float] = msgspec.field(default_factory=dict)
     overdue: Set[TransactionId] = frozenset()
     names: TransactionNames | None = None
+    holders: dict[TransactionId, tuple[LockHolder, ...]] = msgspec.field(default_factory=dict)
 
     @cached_property
     def awaited_services(self) -> list[AwaitedService]:
@@ -386,7 +400,7 @@ def build_view(
         state = TransactionViewState.NEEDS_PERSON
     elif transaction in snapshot.overdue:
         state = TransactionViewState.IN_DOUBT
-    elif ended and not remaining and not _is_running_after_abort(record, flight):
+    elif ended and not remaining and transaction not in snapshot.holders:
         state = TransactionViewState.FINISHED
     else:
         state = (
@@ -405,6 +419,7 @@ def build_view(
         snapshot.unreadable.get(transaction, ""),
         () if flight is None else flight.locks,
         _match_outcome(description, record),
+        snapshot.holders.get(transaction, ()),
     )
 
 
@@ -419,15 +434,6 @@ def _match_outcome(
         message = f"{last.participant}, whose commit was the decision, did not commit"
         return description.with_abort(AbortReason(AbortCause.VOTE, message=message))
     return msgspec.structs.replace(description, abort=None) if description.abort else description
-
-
-def _is_running_after_abort(
-    record: DecisionRecord | None, flight: InFlightTransaction | None
-) -> bool:
-    """Return whether an aborted transaction's function is still running and holding locks."""
-    if record is None or flight is None or flight.phase != Phase.ACTIVE:
-        return False
-    return Verdict.ABORT in (record.decision.verdict, record.answer)
 
 
 def _phase(
@@ -499,15 +505,15 @@ def _published_branch_views(
     if transaction not in snapshot.in_flight:
         return []
     member, flight = snapshot.in_flight[transaction]
-    heartbeat = snapshot.members[member]
+    heartbeat = snapshot.members.get(member)
     record = snapshot.records.get(transaction)
     is_rolling_back = flight.phase == Phase.ROLLING_BACK and transaction in snapshot.overdue
-    is_working = record is None or is_rolling_back or _is_running_after_abort(record, flight)
+    is_working = record is None or is_rolling_back or transaction in snapshot.holders
     # A branch missing from an existing record was read-only and ended when it voted.
     state = BranchViewState.WORKING if is_working else BranchViewState.ENDED
     return [
         BranchView(name, state, service=heartbeat.service, member=member)
-        if can_sweep(heartbeat, name) and flight.branches.count(name) == 1
+        if heartbeat and can_sweep(heartbeat, name) and flight.branches.count(name) == 1
         else BranchView(name, state)  # it may be a called service's
         for name in flight.branches
     ]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection, Coroutine, Sequence
+from collections.abc import Collection, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, cast
@@ -31,9 +31,11 @@ from syncpoint.adapter import (
     Vote,
     VoteKind,
     Xid,
+    _BranchSession,
     _current_reader,
     _reject_left_out,
     _run_background_job,
+    _SessionState,
     check_name,
     check_pool_size,
     create_handle,
@@ -505,6 +507,23 @@ class MySQL:
         """Return what an open branch is doing; see `LockWaitReporter.describe_branch`."""
         own = self._branches.by_id.get(xid.branch) if self._database else None
         return None if own is None else own.describe()
+
+    def find_session(self, xid: Xid) -> _BranchSession | None:
+        """Identify the session of a running branch; see `SessionOwner`."""
+        if (activity := self.describe_branch(xid)) is None:
+            return None
+        return _BranchSession(self.name, xid.branch, int(activity.session.partition("@")[0]))
+
+    async def _inspect_sessions(
+        self, sessions: Mapping[Xid, _BranchSession]
+    ) -> Mapping[Xid, _SessionState]:
+        """See `SessionOwner`."""
+        running = await self._require_open().recovery.list_running(list(sessions))
+        return {xid: _SessionState(sessions[xid]) for xid in running}
+
+    async def _end_session(self, xid: Xid, session: _BranchSession) -> None:
+        """See `SessionOwner`."""
+        await self._require_open().recovery.end_running(xid, str(session.session))
 
     async def read_lock_waits(self, sessions: Collection[str]) -> Sequence[LockWait]:
         """Return the waits for InnoDB's locks; see `LockWaitReporter.read_lock_waits`."""

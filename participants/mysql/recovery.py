@@ -8,6 +8,7 @@ committed (see `markers`).
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from contextlib import suppress
 
 from pymysql.constants import ER
@@ -114,6 +115,24 @@ class BranchRecovery:
             await self._database.find_non_transactional_tables()
         return self._judge_unobserved_rollback()
 
+    async def list_running(self, xids: Sequence[Xid]) -> list[Xid]:
+        """Return those of the branches that still have a session."""
+        owners = ", ".join(f"IS_USED_LOCK({format_lock_name(xid)})" for xid in xids)
+        (row,) = await self._database.query(f"SELECT {owners}")
+        return [xid for xid, owner in zip(xids, row, strict=True) if owner]
+
+    async def end_running(self, xid: Xid, session: str) -> None:
+        """End a session if it still runs the branch. Raises `TransactionError` if it may not."""
+        try:
+            await self._kill_if_owner(xid, session)
+        except ServerError as error:
+            if error.code != ER.KILL_DENIED_ERROR:
+                raise
+            raise TransactionError(
+                "this user may not end the session. Fix: log in as the branch's user, or run "
+                f"KILL {session} as an administrator"
+            ) from error
+
     def _judge_unobserved_rollback(self) -> BranchOutcome:
         """Only the branch's own session is warned of writes that a rollback did not undo."""
         tables = self._database.non_transactional_tables
@@ -173,9 +192,13 @@ class BranchRecovery:
             )
             if not owner:
                 return
-            try:
-                await query(format_kill(owner, f"IS_USED_LOCK({lock}) = {owner}"))
-            except ServerError as error:
-                if error.code != ER.NO_SUCH_THREAD:
-                    raise
+            await self._kill_if_owner(xid, owner)
         raise DatabaseUnavailable(f"session {owner} of {self._database.name} still holds {xid}")
+
+    async def _kill_if_owner(self, xid: Xid, session: str) -> None:
+        is_owner = f"IS_USED_LOCK({format_lock_name(xid)}) = {session}"
+        try:
+            await self._database.query(format_kill(session, is_owner))
+        except ServerError as error:
+            if error.code != ER.NO_SUCH_THREAD:
+                raise

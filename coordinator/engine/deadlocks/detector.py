@@ -104,8 +104,8 @@ class DeadlockDetector:
     def watch(self, transaction: Abortable, driver: TransactionDriver) -> DeadlockCandidate:
         """Watch a transaction until `forget` or its deadline."""
         candidate = DeadlockCandidate(transaction, driver, time.time())
+        self._open[candidate] = None
         if self._reporters or self._callers:
-            self._open[candidate] = None
             self._has_open.set()
         return candidate
 
@@ -115,9 +115,18 @@ class DeadlockDetector:
         self._open.pop(candidate, None)
         self._have_waited.discard(candidate)
 
+    def list_open(self, started_by: float) -> list[DeadlockCandidate]:
+        """Return the watched transactions that had started by a time, even if detection is off."""
+        self._forget_expired(self._now())
+        return [each for each in self._open if each.driver.started_at <= started_by]
+
+    def _forget_expired(self, now: float) -> None:
+        for expired in [each for each in self._open if each.driver.deadline <= now]:
+            del self._open[expired]
+
     def list_activity(self, started_by: float) -> dict[object, list[tuple[str, str, bool]]]:
         """Return `InFlightTransaction.activity` by driver, for the oldest transactions."""
-        old = [each for each in self._open if each.driver.started_at <= started_by]
+        old = self.list_open(started_by) if self._reporters or self._callers else []
         return {
             each.driver: [(name, it.session, it.is_call) for _, name, it in self._describe(each)]
             for each in old[: MAX_PUBLISHED_SESSIONS // 2]
@@ -179,7 +188,7 @@ class DeadlockDetector:
     async def _check(self) -> float:
         """Look for deadlocks if a statement has lasted. Return the seconds until the next check."""
         now = self._now()
-        self._open = {each: None for each in self._open if each.driver.deadline > now}
+        self._forget_expired(now)
         self._running_since = {
             activity: self._running_since.get(activity, now)
             for activity in self._describe(*self._open)
@@ -358,7 +367,8 @@ class DeadlockCandidate(msgspec.Struct, eq=False):
         started: The start of the first attempt. The youngest transaction of a cycle is aborted.
         runner: Identifies the task or thread of the body.
         cancel_body: Set while the body runs in a task.
-        error: The caller's error, if the transaction is a victim.
+        error: The caller's error, if it is a victim, or another process has aborted it.
+        reason: A short form of `error`, without user data.
     """
 
     transaction: Abortable | None
@@ -369,6 +379,7 @@ class DeadlockCandidate(msgspec.Struct, eq=False):
     runner: int = 0
     cancel_body: Callable[[], None] | None = None
     error: TransactionAborted | None = None
+    reason: str = "deadlock"
 
     @property
     def awaiting_outer(self) -> DeadlockCandidate | None:
@@ -428,10 +439,15 @@ class DeadlockCandidate(msgspec.Struct, eq=False):
         driver.event_logger.log(
             logging.INFO, "deadlock", message, cycle=waits, waits=", ".join(waits)
         )
+        self.interrupt(reason, retryable=not is_self_blocking)
+
+    def interrupt(self, reason: str, *, retryable: bool) -> None:
+        """Cancel the body of a transaction that has an `error`, or roll back beneath it."""
+        driver = self.driver
 
         def roll_back() -> None:
             if driver.core.phase in BEFORE_PROPOSAL:
-                driver.post(AbortRequested(reason, not is_self_blocking))
+                driver.post(AbortRequested(reason, retryable))
 
         if self.cancel_body is None:
             roll_back()
@@ -441,11 +457,13 @@ class DeadlockCandidate(msgspec.Struct, eq=False):
 
 
 class Abortable(Protocol):
-    """The public members of `GlobalTransaction`, in the layer above, that the detector uses."""
+    """The members of `RunningTransaction`, in the layer above, that the engine uses."""
 
     is_left: bool
 
     def doom(self, cause: TransactionAborted) -> None: ...
+
+    async def follow_recorded_abort(self, reason: str) -> None: ...
 
 
 def _shorten_statement(wait: Wait) -> str:
