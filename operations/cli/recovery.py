@@ -618,6 +618,7 @@ def _resolution_to_json(
         "dry_run": request.dry_run,
         "refused": rejection,
         "said": resolution.summary,
+        "holders": msgspec.to_builtins(resolution.holders),
         "branches": [
             {"participant": branch.participant, "branch": branch.id}
             for branch in resolution.branches

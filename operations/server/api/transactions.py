@@ -39,11 +39,11 @@ from ...admin.resolve import (
 from ...admin.transaction_views import (
     BranchViewState,
     ClusterSnapshot,
-    ObservedPhase,
     StateFilter,
     TransactionView,
     TransactionViewState,
     bisect_views,
+    find_view,
     iter_finished_records,
     view_from_record,
 )
@@ -131,6 +131,8 @@ async def list_finished(
             break
         scanned = scanned + 1
         after = record.transaction
+        if find_view(poll.views, record.transaction):  # it is aborted, but still holds locks
+            continue
         view = view_from_record(record, configured, alive, coordinator._payloads, engine.names)
         page += query.select(PollResult(views=[view]))
     else:
@@ -261,8 +263,10 @@ def _available_actions(detail: TransactionDetail) -> Iterator[AvailableAction]:
         )
         params = {"verb": choice.verb, "branch": choice.branch}
         yield AvailableAction("resolve", label, explanation, params)
-    if view.state is TransactionViewState.IN_FLIGHT and view.phase == ObservedPhase.ABORTED:
-        return  # its owner will learn of the abort, and there is nothing to resolve
+    if view.keeps_locks:
+        explanation = "tries again to end its sessions and to free its locks"
+        yield AvailableAction("resolve", "Abort again", explanation, {"verb": "abort"})
+        return
     owner_decides = view.state is TransactionViewState.IN_FLIGHT and detail.decision == "nothing"
     if view.state is TransactionViewState.IN_DOUBT or (
         view.state is TransactionViewState.IN_FLIGHT and not owner_decides
@@ -271,7 +275,7 @@ def _available_actions(detail: TransactionDetail) -> Iterator[AvailableAction]:
         yield AvailableAction("retry", "Retry now", explanation)
     if owner_decides:
         explanation = (
-            "proposes abort to the log and rolls back, although its owner is still running it"
+            "proposes abort to the log, rolls back and frees its locks, although it still runs"
         )
         yield AvailableAction("resolve", "Abort", explanation, {"verb": "abort"})
     for branch in detail.awaited:
@@ -379,7 +383,7 @@ class TransactionActions:
             if expected not in (None, digest):
                 return report_changed(name), digest
             try:
-                done = await self._act(verb, snapshot, view, single, by)
+                done = await self._act(verb, snapshot, view, single, by, is_bulk=True)
             except HTTPProblem as problem:
                 if isinstance(problem.__cause__, LogUnavailable):  # not a rejection
                     raise problem.__cause__ from None
@@ -398,6 +402,8 @@ class TransactionActions:
         view: TransactionView,
         request: ActionRequest,
         by: str,
+        *,
+        is_bulk: bool = False,
     ) -> ActionResult:
         if verb == "retry":
             return await self._retry(snapshot, view, request.dry_run)
@@ -407,7 +413,7 @@ class TransactionActions:
         if isinstance(request, ResolveRequest):
             verb = request.verb
             branch = request.branch or None
-        return await self._resolve(snapshot, view.transaction, verb, branch, request, by)
+        return await self._resolve(snapshot, view.transaction, verb, branch, request, by, is_bulk)
 
     async def _retry(
         self, snapshot: ClusterSnapshot, view: TransactionView, dry_run: bool
@@ -456,12 +462,15 @@ class TransactionActions:
         branch: str | None,
         request: ActionRequest,
         by: str,
+        is_bulk: bool,
     ) -> ActionResult:
         try:
             order = parse_order(
                 transaction, verb, branch, request.reason, by=by, dry_run=request.dry_run
             )
-            resolution = await resolve(self._coordinator, order, snapshot)
+            resolution = await resolve(
+                self._coordinator, order, snapshot, waits_for_locks=not is_bulk
+            )
         except ResolveRejected as rejection:
             raise HTTPProblem(
                 409, str(rejection), "check the recorded decision, and request that outcome"

@@ -24,7 +24,7 @@ from syncpoint._operations.admin.transaction_views import (
 from syncpoint._operations.server.monitor import poller
 from syncpoint._operations.server.monitor.poller import PollResult
 from syncpoint.coordinator import testing
-from syncpoint.coordinator.engine import work_report
+from syncpoint.coordinator.engine import slow_transactions
 from syncpoint.coordinator.errors import TransactionAborted
 from syncpoint.coordinator.log.base import CompletionRecord, Incident, Proposal
 from syncpoint.coordinator.model import ABORT, Decision, TransactionId, Verdict
@@ -61,7 +61,7 @@ async def test_aborted_transaction_still_running_is_reported(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The branch still holds its locks, so it must not be displayed as finished."""
-    monkeypatch.setattr(work_report, "PUBLISH_AFTER_SECONDS", 0.0)
+    monkeypatch.setattr(slow_transactions, "SLOW_SECONDS", 100.0)  # as an owner on 0.9.0
     stock = Memory("stock")
     async with testing.coordinator(stock) as coordinator:
         with pytest.raises(TransactionAborted):
@@ -71,18 +71,16 @@ async def test_aborted_transaction_still_running_is_reported(
                     while not (await take_snapshot(coordinator)).views:
                         await asyncio.sleep(0.01)
                 order = parse_order(transaction.id, "abort", None, "it blocks others", by="ann")
-                message = (await resolve(coordinator, order)).summary
-                assert (
-                    "its owner keeps its locks until its function returns, for at most" in message
-                )
+                message = (await resolve(coordinator, order)).left
+                assert "its locks are not free yet: its branch in stock" in message
                 (view,) = (await take_snapshot(coordinator)).views
                 assert (view.state, view.phase) == (TransactionViewState.IN_FLIGHT, "aborted")
                 assert [(each.participant, each.state) for each in view.branches] == [
                     ("stock", "working")
                 ]
                 detail = (await describe_transaction(coordinator, transaction.id)).detail
-                assert detail is not None and "Its owner keeps its locks until" in detail.next.text
-                assert (detail.next.actor, detail.decision) == (NextActor.OWNER, "abort")
+                assert detail is not None and message in detail.next.text
+                assert (detail.next.actor, detail.decision) == (NextActor.PERSON, "abort")
         async with asyncio.timeout(20):
             while (await take_snapshot(coordinator)).views:  # until its owner has reported that
                 await asyncio.sleep(0.01)

@@ -1,0 +1,112 @@
+"""The abort of a running transaction in a real browser."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import threading
+
+import psycopg
+import pytest
+from playwright.sync_api import expect
+
+from syncpoint._operations.server.access.tokens import Role
+from tests.integration.server.pages import start_session
+from tests.support.browser import browser, open_page
+from tests.support.operations import hanging_owner
+from tests.support.servers.daemon import daemon
+from tests.support.servers.postgres import query
+from tests.support.servers.signals import suspend_process
+from tests.support.waiting import until_blocking
+
+__all__ = ["browser"]
+
+HOLDER = "SELECT pid FROM pg_stat_activity WHERE state = 'idle in transaction'"
+
+
+@pytest.fixture
+def owner(tmp_path, database):
+    command = [
+        sys.executable,
+        "-m",
+        hanging_owner.__name__,
+        f"sqlite:///{tmp_path}/log.db",
+        database,
+    ]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+@pytest.fixture
+def watcher(database):
+    """The URL for a role that can see every session, but cannot end one."""
+    query(database, "CREATE ROLE watcher LOGIN PASSWORD 'x' IN ROLE pg_read_all_stats")
+    yield psycopg.conninfo.make_conninfo(database, user="watcher", password="x")
+    query(database, "DROP OWNED BY watcher; DROP ROLE watcher")
+
+
+def serve(directory, url):
+    hanging_owner.write_config(directory, "sqlite:///log.db", url)
+    return daemon(directory)
+
+
+def wait_until_listed(running, transaction):
+    running.wait_until_ready()
+    running.wait_for(
+        lambda: transaction in running.get("/api/v1/transactions", running.reader).text
+    )
+
+
+def abort(page, transaction):
+    page.goto(f"/transactions/{transaction}")
+    page.get_by_label("Reason").fill("it blocks others")
+    page.get_by_role("button", name="Abort").click()
+    page.locator("form.act button.main").click()
+
+
+def test_abort_lets_the_waiting_client_continue(tmp_path, database, owner, browser):
+    transaction = owner.stdout.readline().strip()
+    waiter = threading.Thread(target=query, args=(database, hanging_owner.DEBIT), daemon=True)
+    waiter.start()
+    with serve(tmp_path, database) as running, open_page(browser, running.url) as page:
+        wait_until_listed(running, transaction)
+        start_session(page, running.token("ann", Role.RESOLVER))
+        assert waiter.is_alive()
+        abort(page, transaction)
+        expect(page.locator("main .lead")).to_contain_text("Done")
+        waiter.join(1)
+        assert not waiter.is_alive()
+    assert "an operator has aborted it" in owner.stdout.readline()
+
+
+def test_locks_that_remain_are_shown_until_they_are_free(
+    tmp_path, database, watcher, owner, browser
+):
+    transaction = owner.stdout.readline().strip()
+    ((session,),) = query(database, HOLDER)
+    with serve(tmp_path, watcher) as running, open_page(browser, running.url) as page:
+        wait_until_listed(running, transaction)
+        suspend_process(owner.pid)
+        start_session(page, running.token("ann", Role.RESOLVER))
+        abort(page, transaction)
+        expect(page.locator("main .lead")).to_contain_text("Not finished")
+        expect(page.locator("main .lead")).to_contain_text(f"session {session} of accounts")
+        page.goto("/")
+        expect(page.locator("main")).to_contain_text("An aborted transaction still holds locks")
+        expect(page.locator("main")).not_to_contain_text("Healthy")
+        page.goto(f"/transactions/{transaction}")
+        expect(page.locator(".next")).to_contain_text(f"session {session} of accounts")
+        expect(page.get_by_role("button", name="Abort again")).to_be_visible()
+
+        def count_rows(state):
+            page.goto(f"/transactions?state={state}")
+            return page.locator(f'main tbody tr:has(a[href$="{transaction}"])').count()
+
+        assert [count_rows(state) for state in ("", "in-flight", "aborted")] == [1, 1, 0]
+        query(database, f"SELECT pg_terminate_backend({session})")
+        until_blocking(lambda: (count_rows("in-flight"), count_rows("aborted")) == (0, 1))
+        page.goto("/")
+        expect(page.locator("main")).not_to_contain_text("still holds locks")
