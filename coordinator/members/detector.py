@@ -31,7 +31,7 @@ from ..stores.operations import (
     KVTransactionResult,
     OperationResult,
 )
-from .base import Heartbeat, InFlightTransaction, advance_clock
+from .base import Heartbeat, advance_clock
 from .keys import (
     KEEPALIVE_SECONDS,
     MemberKeys,
@@ -56,8 +56,6 @@ DISCONNECTED_SHARE = 2 / 3
 CONNECTION_CHECK_SECONDS = 0.5
 MAX_REMOVED = 100
 MAX_LAST_HEARTBEATS = 1000
-OVERDUE_BRANCH_SECONDS = 10.0
-"""The time after a deadline within which recovery ends the sessions of a silent member."""
 
 
 class _ObservedMember(msgspec.Struct):
@@ -247,8 +245,6 @@ class MemberView:
         self._read_at = -math.inf
         self._last_heartbeats: dict[MemberId, tuple[bytes, float]] = {}
         """The last fresh heartbeats and when they were first seen; kept for silent members."""
-        self._silent_work: dict[MemberId, tuple[list[InFlightTransaction], float]] = {}
-        """What silent members were running, and until when its sessions may hold locks."""
 
     @property
     def is_watcher(self) -> bool:
@@ -271,7 +267,7 @@ class MemberView:
 
     def plan_removal(self, pairs: Sequence[KeyValue]) -> list[KVTransaction]:
         """Return as many conditional deletions as fit into the request of a round."""
-        count = min(MAX_REMOVED, self.store.limits.operations - 4)
+        count = min(MAX_REMOVED, self.store.limits.operations - 5)
         return [delete_if_unchanged(pair) for pair in pairs[:count]]
 
     async def watch(self, seconds: float | None) -> dict[MemberId, Heartbeat]:
@@ -295,22 +291,6 @@ class MemberView:
         value, received_at = self._last_heartbeats[member]
         age = asyncio.get_running_loop().time() - received_at
         return advance_clock(decode_heartbeat(value), age)
-
-    def list_silent_work(self, now: float) -> dict[MemberId, list[InFlightTransaction]]:
-        """Return `Heartbeat.silent_work`, which outlasts the deletion of those members' keys."""
-        self._silent_work = {
-            member: entry for member, entry in self._silent_work.items() if now < entry[1]
-        }
-        return {member: flights for member, (flights, _) in self._silent_work.items()}
-
-    def _remember_silent_work(self, now: float) -> None:
-        for member in self._silent_work and self.detector.heartbeats():
-            self._silent_work.pop(member, None)
-        for member, heartbeat in self.detector.silent.items():
-            listed = (*heartbeat.in_flight, *heartbeat.calls)
-            if flights := [flight for flight in listed if flight.sessions or flight.own_locks]:
-                seconds = max(flight.seconds_left for flight in flights) + OVERDUE_BRANCH_SECONDS
-                self._silent_work.setdefault(member, (flights, now + seconds))
 
     def _remember_heartbeats(self, now: float) -> None:
         for pair in self.detector.confirmed:
@@ -349,4 +329,3 @@ class MemberView:
                 server, connections = await self.store.read_connections()
                 for suspect in remote:
                     suspect.note_connections(server, connections)
-        self._remember_silent_work(now)

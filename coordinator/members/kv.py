@@ -97,6 +97,8 @@ class KVMembership:
             store, self._prefix, member, keeps_versions=self._keeps_versions
         )
         try:
+            with suppress(LogFull):
+                await rounds.load_silent_work()
             with suppress(LogFull):  # operators must be able to inspect a full store
                 await self.send_heartbeat(heartbeat)
         except BaseException:

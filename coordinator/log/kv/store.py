@@ -20,6 +20,7 @@ The keys below the prefix:
     resource/, past/, incident/, word/    JSON, with the content of SQLite's tables of these names
     member/, holder/        live processes, and those that took a lock; see `coordinator.members`
     wait/                   the lock waits of each process that has any, for deadlock detection
+    silent                  the work of processes that were presumed dead; see `silent_work`
     compaction              the time of etcd's last compaction
 
 A log is created only where the prefix has no other keys, and one with a later format is rejected

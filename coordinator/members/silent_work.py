@@ -1,0 +1,76 @@
+"""What members were running when they were presumed dead. No I/O.
+
+Such a member may only be frozen, and its sessions then still hold locks. Its key is deleted, so
+those who saw it keep its work for an operator's abort. The watcher that deletes the key also stores
+that work, for processes that join later, such as the operator's next command.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+import msgspec
+
+from ..model import MemberId
+from .base import Heartbeat, InFlightTransaction
+
+OVERDUE_BRANCH_SECONDS = 10.0
+"""The time after a deadline within which recovery ends the sessions of a silent member."""
+MAX_TRANSACTIONS = 200
+"""Keeps the heartbeats that repeat this work small."""
+
+
+class _Entry(msgspec.Struct, frozen=True):
+    flights: list[InFlightTransaction]
+    expires_ms: int
+
+
+_decoder = msgspec.msgpack.Decoder(dict[MemberId, _Entry])
+
+
+class SilentWork:
+    """The work of silent members, for as long as it may hold locks. Times are system times."""
+
+    def __init__(self) -> None:
+        self._entries: dict[MemberId, _Entry] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._entries)
+
+    def remember(self, silent: Mapping[MemberId, Heartbeat], now_ms: int) -> None:
+        """Keep the transactions and calls that an abort can release."""
+        for member, heartbeat in silent.items():
+            listed = (*heartbeat.in_flight, *heartbeat.calls)
+            if flights := [flight for flight in listed if flight.sessions or flight.own_locks]:
+                seconds = max(flight.seconds_left for flight in flights) + OVERDUE_BRANCH_SECONDS
+                self._add(member, _Entry(flights, now_ms + int(seconds * 1000)))
+
+    def forget(self, alive: Iterable[MemberId]) -> None:
+        """Drop the work of members that report it themselves again."""
+        for member in alive:
+            self._entries.pop(member, None)
+
+    def list_current(self, now_ms: int) -> dict[MemberId, list[InFlightTransaction]]:
+        """Return `Heartbeat.silent_work`, and drop what has expired."""
+        self._entries = {
+            member: entry for member, entry in self._entries.items() if now_ms < entry.expires_ms
+        }
+        return {member: entry.flights for member, entry in self._entries.items()}
+
+    def encode(self) -> bytes:
+        """Return the value to store."""
+        return msgspec.msgpack.encode(self._entries)
+
+    def adopt(self, value: bytes) -> None:
+        """Add the stored work, unless it is unreadable."""
+        try:
+            entries = _decoder.decode(value)
+        except msgspec.MsgspecError:
+            return
+        for member, entry in entries.items():
+            self._add(member, entry)
+
+    def _add(self, member: MemberId, entry: _Entry) -> None:
+        room = MAX_TRANSACTIONS - sum(len(each.flights) for each in self._entries.values())
+        if room > 0:
+            self._entries.setdefault(member, _Entry(entry.flights[:room], entry.expires_ms))
