@@ -5,7 +5,9 @@ from __future__ import annotations
 import subprocess
 import sys
 import threading
+import time
 
+import httpx
 import psycopg
 import pytest
 from playwright.sync_api import expect
@@ -80,6 +82,25 @@ def test_abort_lets_the_waiting_client_continue(tmp_path, database, owner, brows
         waiter.join(1)
         assert not waiter.is_alive()
     assert "an operator has aborted it" in owner.stdout.readline()
+
+
+@pytest.mark.parametrize("is_bulk", [False, True])
+def test_api_frees_the_locks_of_a_frozen_owner(tmp_path, database, owner, is_bulk):
+    transaction = owner.stdout.readline().strip()
+    path = "/transactions/abort" if is_bulk else f"/transactions/{transaction}/resolve"
+    request = {"reason": "it blocks others"} | ({} if is_bulk else {"verb": "abort"})
+    with serve(tmp_path, database) as running:
+        wait_until_listed(running, transaction)
+        suspend_process(owner.pid)
+        headers = {"Authorization": f"Bearer {running.token('ann', Role.ADMIN)}"}
+        with httpx.Client(base_url=f"{running.url}/api/v1", headers=headers, timeout=30) as client:
+            preview = client.post(path, json=request).raise_for_status().json()
+            assert query(database, HOLDER)
+            confirmation = request | {"version": preview["version"], "dry_run": False}
+            started = time.monotonic()
+            client.post(path, json=confirmation).raise_for_status()
+            query(database, f"SET lock_timeout = '5s'; {hanging_owner.DEBIT}")
+            assert time.monotonic() - started < 5
 
 
 def test_locks_that_remain_are_shown_until_they_are_free(
