@@ -54,6 +54,7 @@ from syncpoint.coordinator.participant import (
     ClockSource,
     ConcurrencyBounded,
     Finding,
+    InspectedSession,
     LastResource,
     Level,
     LockWait,
@@ -62,7 +63,6 @@ from syncpoint.coordinator.participant import (
     Participant,
     ParticipantBinding,
     ResourceBranchState,
-    SessionState,
     SharedMetadata,
     WaitReporter,
 )
@@ -149,7 +149,7 @@ __all__ = [
 # For the built-in adapters; these are not public.
 _BranchSession = BranchSession
 _Connector = Connector
-_SessionState = SessionState
+_InspectedSession = InspectedSession
 _current_reader = current_reader
 _get_call_tables = get_call_tables
 _mask_literals = mask_literals

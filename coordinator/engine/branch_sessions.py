@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from ..model import Branch, BranchId, BranchSession
-from ..participant import Participant, RunningBranchReporter, SessionOwner
+from ..participant import Participant, RunningBranchReporter, SessionControl
 
 MAX_PUBLISHED_SESSIONS = 500
 """Keeps a heartbeat small. The oldest transactions are listed first."""
@@ -22,7 +22,7 @@ class BranchSessionLister:
     ) -> None:
         self._identified = identified
         self._participants = participants
-        self._reporters: dict[str, RunningBranchReporter | SessionOwner | None] = {}
+        self._reporters: dict[str, RunningBranchReporter | SessionControl | None] = {}
         self._remaining = MAX_PUBLISHED_SESSIONS
 
     def list_sessions(self, branches: Iterable[Branch]) -> tuple[BranchSession, ...]:
@@ -38,12 +38,12 @@ class BranchSessionLister:
         self._remaining -= len(sessions)
         return sessions
 
-    def _get_reporter(self, name: str) -> RunningBranchReporter | SessionOwner | None:
+    def _get_reporter(self, name: str) -> RunningBranchReporter | SessionControl | None:
         if name not in self._reporters:  # checking a protocol is slow
             participant = self._participants.get(name)
             self._reporters[name] = (
                 participant
-                if isinstance(participant, RunningBranchReporter | SessionOwner)
+                if isinstance(participant, RunningBranchReporter | SessionControl)
                 else None
             )
         return self._reporters[name]

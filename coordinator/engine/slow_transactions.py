@@ -2,7 +2,7 @@
 
 An abort from outside is only a record in the log. Their owner therefore reads their records, and
 ends those that are aborted. In case it freezes, it also publishes what identifies their sessions;
-see `SessionOwner`. All of this follows the heartbeats, so a short transaction causes no work.
+see `SessionControl`. All of this follows the heartbeats, so a short transaction causes no work.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from ..description import AbortCause, decode_description
 from ..errors import TransactionError
 from ..log.base import Log, for_background
 from ..model import ABORTED_FIRST, BranchId, BranchSession, Verdict, Xid
-from ..participant import Participant, SessionOwner
+from ..participant import Participant, SessionControl
 from .deadlocks.detector import DeadlockCandidate, DeadlockDetector
 from .driver import BEFORE_PROPOSAL
 
@@ -102,10 +102,10 @@ class SlowTransactionWatch:
         for name, xids in unknown.items():
             participant = self._participants().get(name)
             running = self._identifying.get(name)
-            if isinstance(participant, SessionOwner) and (running is None or running.done()):
+            if isinstance(participant, SessionControl) and (running is None or running.done()):
                 self._identifying[name] = self._spawn(self._identify(participant, xids))
 
-    async def _identify(self, participant: SessionOwner, xids: Sequence[Xid]) -> None:
+    async def _identify(self, participant: SessionControl, xids: Sequence[Xid]) -> None:
         found = {xid: participant.find_session(xid) for xid in xids}
         sessions = {xid: each for xid, each in found.items() if each and each.needs_transaction}
         if not sessions:

@@ -217,7 +217,7 @@ class Heartbeat(msgspec.Struct, frozen=True):
     """True if it asks the others to order their one-phase commits; see `backups`."""
     followed_backups: Mapping[MemberId, int] = msgspec.field(default_factory=dict)
     """Its `BackupBarrier.followed`."""
-    calls: Sequence[InFlightTransaction] = ()
+    calls: Sequence[InFlightTransaction] = []
     """The slow calls that it is serving, which have not voted."""
     silent_work: Mapping[MemberId, Sequence[InFlightTransaction]] = msgspec.field(
         default_factory=dict

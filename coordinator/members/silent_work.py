@@ -20,19 +20,19 @@ MAX_TRANSACTIONS = 200
 """Keeps the heartbeats that repeat this work small."""
 
 
-class _Entry(msgspec.Struct, frozen=True):
+class _MemberWork(msgspec.Struct, frozen=True):
     flights: list[InFlightTransaction]
     expires_ms: int
 
 
-_decoder = msgspec.msgpack.Decoder(dict[MemberId, _Entry])
+_decoder = msgspec.msgpack.Decoder(dict[MemberId, _MemberWork])
 
 
 class SilentWork:
     """The work of silent members, for as long as it may hold locks. Times are system times."""
 
     def __init__(self) -> None:
-        self._entries: dict[MemberId, _Entry] = {}
+        self._entries: dict[MemberId, _MemberWork] = {}
 
     def __bool__(self) -> bool:
         return bool(self._entries)
@@ -43,7 +43,7 @@ class SilentWork:
             listed = (*heartbeat.in_flight, *heartbeat.calls)
             if flights := [flight for flight in listed if flight.sessions or flight.own_locks]:
                 seconds = max(flight.seconds_left for flight in flights) + OVERDUE_BRANCH_SECONDS
-                self._add(member, _Entry(flights, now_ms + int(seconds * 1000)))
+                self._add(member, _MemberWork(flights, now_ms + int(seconds * 1000)))
 
     def forget(self, alive: Iterable[MemberId]) -> None:
         """Drop the work of members that report it themselves again."""
@@ -70,7 +70,7 @@ class SilentWork:
         for member, entry in entries.items():
             self._add(member, entry)
 
-    def _add(self, member: MemberId, entry: _Entry) -> None:
+    def _add(self, member: MemberId, entry: _MemberWork) -> None:
         room = MAX_TRANSACTIONS - sum(len(each.flights) for each in self._entries.values())
         if room > 0:
-            self._entries.setdefault(member, _Entry(entry.flights[:room], entry.expires_ms))
+            self._entries.setdefault(member, _MemberWork(entry.flights[:room], entry.expires_ms))

@@ -93,7 +93,7 @@ async def take_snapshot(
     if not unconfirmed:
         return first
     confirm_at = max(unconfirmed) + CONFIRM_SECONDS
-    await asyncio.sleep(confirm_at - coordinator._require_engine().loop.time())
+    await asyncio.sleep(confirm_at - asyncio.get_running_loop().time())
     second = await _collect(coordinator, include_finished, only, first, confirm_at)
     second.changed |= first.changed
     return second

@@ -29,7 +29,7 @@ from syncpoint.coordinator.model import (
     TransactionId,
     Xid,
 )
-from syncpoint.coordinator.participant import SessionOwner, SessionState
+from syncpoint.coordinator.participant import InspectedSession, SessionControl
 from syncpoint.coordinator.runtime.commands import format_command
 
 OWNER_GRACE_SECONDS = 2.0
@@ -148,12 +148,12 @@ async def _find_sessions(
     unreachable: Collection[str],
 ) -> list[Holding]:
     participant = engine.participants.get(name)
-    states: dict[Xid, SessionState] = {}
+    states: dict[Xid, InspectedSession] = {}
     local = {x: s for x, s in sessions.items() if not engine.locator.means_another(name, x.member)}
     problems = dict.fromkeys(sessions.keys() - local.keys(), "that is another database here")
     if name in unreachable:
         problems |= dict.fromkeys(local, "the database cannot be reached")
-    elif not isinstance(participant, SessionOwner):
+    elif not isinstance(participant, SessionControl):
         problems |= dict.fromkeys(local, "the database is not available here")
     elif local:
         try:
@@ -161,7 +161,7 @@ async def _find_sessions(
                 states.update(await participant._inspect_sessions(local))
         except Exception as error:
             problems |= dict.fromkeys(local, one_line(error) or "the database does not respond")
-    states |= {xid: SessionState(sessions[xid], problem) for xid, problem in problems.items()}
+    states |= {xid: InspectedSession(sessions[xid], problem) for xid, problem in problems.items()}
     holdings = []
     for xid, state in sorted(states.items(), key=lambda item: item[0].branch):
         is_proven = not sessions[xid].needs_transaction
@@ -226,7 +226,7 @@ async def _release(engine: TransactionEngine, holding: Holding) -> None:
     participant = engine.participants.get(holding.holder.participant)
     if holding.ticket is not None:
         await release_ticket(engine.log, holding.ticket)
-    elif holding.xid and holding.session and isinstance(participant, SessionOwner):
+    elif holding.xid and holding.session and isinstance(participant, SessionControl):
         async with asyncio.timeout(QUERY_TIMEOUT):
             await participant._end_session(holding.xid, holding.session)
 

@@ -245,11 +245,12 @@ async def resolve(
         TransactionError: The log or a participant did not respond. The message says whether
             anything was recorded.
     """
+    engine = coordinator._require_engine()
     if order.branch is None:
-        return await _abort(coordinator, order, snapshot, waits_for_locks)
+        return await _abort(coordinator, engine, order, snapshot, waits_for_locks)
     if order.verb == LOST:
-        return await _declare_lost(coordinator, order)
-    return await _resolve_branch(coordinator, order)
+        return await _declare_lost(coordinator, engine.log, order)
+    return await _resolve_branch(coordinator, engine, order)
 
 
 async def _read_record(log: Log, transaction: TransactionId) -> DecisionRecord | None:
@@ -267,6 +268,7 @@ async def _read_record(log: Log, transaction: TransactionId) -> DecisionRecord |
 
 async def _abort(
     coordinator: Coordinator,
+    engine: TransactionEngine,
     order: ResolveOrder,
     snapshot: ClusterSnapshot | None,
     waits_for_locks: bool,
@@ -280,7 +282,6 @@ async def _abort(
         ]
         return held, {**coordinator.unreachable, **unreachable}
 
-    engine = coordinator._require_engine()
     record = await _read_record(engine.log, order.transaction)
     decision = None
     if record is None:
@@ -399,8 +400,9 @@ async def _roll_back(
 # One quarantined branch.
 
 
-async def _resolve_branch(coordinator: Coordinator, order: ResolveOrder) -> Resolution:
-    engine = coordinator._require_engine()
+async def _resolve_branch(
+    coordinator: Coordinator, engine: TransactionEngine, order: ResolveOrder
+) -> Resolution:
     record = await _read_record(engine.log, order.transaction)
     last = None if record is None else get_sole_last_resource(record)
     if last is not None and last.id == order.branch:
@@ -561,12 +563,11 @@ async def _complete_branch(
 # One branch of a commit, in a database that will not return.
 
 
-async def _declare_lost(coordinator: Coordinator, order: ResolveOrder) -> Resolution:
+async def _declare_lost(coordinator: Coordinator, log: Log, order: ResolveOrder) -> Resolution:
     """Report a branch's outcome as unknown, which releases the work that waits for its rows.
 
     The commit stays unfinished in the log until an operator acknowledges the incident.
     """
-    log = coordinator._require_engine().log
     snapshot = await take_snapshot(coordinator, only=order.transaction)
     branch = _find_pending(await _read_record(log, order.transaction), order)
     name = branch.participant

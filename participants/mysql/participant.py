@@ -33,9 +33,9 @@ from syncpoint.adapter import (
     Xid,
     _BranchSession,
     _current_reader,
+    _InspectedSession,
     _reject_left_out,
     _run_background_job,
-    _SessionState,
     check_name,
     check_pool_size,
     create_handle,
@@ -477,7 +477,7 @@ class MySQL:
         return [Branch(xid, self._name) for xid in xids]
 
     async def _end_overdue_sessions(self) -> int:
-        """End the unprepared branches that have passed their deadline; see `SessionTerminator`."""
+        """End the unprepared branches that have passed their deadline; see `SessionControl`."""
         database = self._require_open().database
         return len(await database.run(partial(end_overdue_sessions, self._log)))
 
@@ -509,20 +509,20 @@ class MySQL:
         return None if own is None else own.describe()
 
     def find_session(self, xid: Xid) -> _BranchSession | None:
-        """Identify the session of a running branch; see `SessionOwner`."""
+        """Identify the session of a running branch; see `SessionControl`."""
         if (activity := self.describe_branch(xid)) is None:
             return None
         return _BranchSession(self.name, xid.branch, int(activity.session.partition("@")[0]))
 
     async def _inspect_sessions(
         self, sessions: Mapping[Xid, _BranchSession]
-    ) -> Mapping[Xid, _SessionState]:
-        """See `SessionOwner`."""
+    ) -> Mapping[Xid, _InspectedSession]:
+        """See `SessionControl`."""
         running = await self._require_open().recovery.list_running(list(sessions))
-        return {xid: _SessionState(sessions[xid]) for xid in running}
+        return {xid: _InspectedSession(sessions[xid]) for xid in running}
 
     async def _end_session(self, xid: Xid, session: _BranchSession) -> None:
-        """See `SessionOwner`."""
+        """See `SessionControl`."""
         await self._require_open().recovery.end_running(xid, str(session.session))
 
     async def read_lock_waits(self, sessions: Collection[str]) -> Sequence[LockWait]:

@@ -76,7 +76,8 @@ ADDED_TO_HEARTBEAT = {
 
 
 def test_heartbeat_in_a_file_keeps_its_bytes():
-    stored = msgspec.msgpack.encode(STORED_HEARTBEAT | ADDED_TO_HEARTBEAT)
+    rare = {"calls": [], "silent_work": {}}
+    stored = msgspec.msgpack.encode(STORED_HEARTBEAT | ADDED_TO_HEARTBEAT | rare)
     assert msgspec.msgpack.encode(HEARTBEAT) == stored
     assert decode_heartbeat(stored) == HEARTBEAT
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.model import BranchSession, Xid
-from syncpoint.coordinator.participant import SessionState
+from syncpoint.coordinator.participant import InspectedSession
 
 from ..sql.responses import INSUFFICIENT_PRIVILEGE, DatabaseUnavailable, PostgresReply
 from ..sql.time_limits import AS_LOGIN_ROLE
@@ -33,8 +33,8 @@ _PRIVILEGES = (
 
 async def inspect_sessions(
     execute: Execute, sessions: Mapping[Xid, BranchSession]
-) -> dict[Xid, SessionState]:
-    """Implement `SessionOwner._inspect_sessions`."""
+) -> dict[Xid, InspectedSession]:
+    """Implement `SessionControl._inspect_sessions`."""
     pids = ", ".join(f"{session.session:d}" for session in sessions.values())
     query = (
         f"SELECT pid, {_BACKEND_START}, {_TRANSACTION_START}, {_HAS_LASTED}, state "
@@ -47,7 +47,7 @@ async def inspect_sessions(
     states = {}
     for xid, session in sessions.items():
         if not session.session:
-            states[xid] = SessionState(session, _POOLED)
+            states[xid] = InspectedSession(session, _POOLED)
         elif session.session in backends and (state := _judge(session, *backends[session.session])):
             states[xid] = state
     return states
@@ -59,23 +59,23 @@ def _judge(
     transaction_start: str | None,
     has_lasted: str | None,
     activity: str | None,
-) -> SessionState | None:
+) -> InspectedSession | None:
     """Return the state of a session, or None if its backend no longer runs the branch."""
     if backend_start is None:
-        return SessionState(session, _PRIVILEGES)
+        return InspectedSession(session, _PRIVILEGES)
     if session.started_us not in (0, int(backend_start)):
         return None
     if activity == "disabled":
-        return SessionState(session, _UNTRACKED)
+        return InspectedSession(session, _UNTRACKED)
     if transaction_start is None or session.transaction_us not in (0, int(transaction_start)):
         return None
     if has_lasted != "t":
-        return SessionState(session)
-    return SessionState(replace(session, transaction_us=int(transaction_start)))
+        return InspectedSession(session)
+    return InspectedSession(replace(session, transaction_us=int(transaction_start)))
 
 
 async def end_session(execute: Execute, session: BranchSession) -> None:
-    """Implement `SessionOwner._end_session`. One statement both compares and terminates."""
+    """Implement `SessionControl._end_session`. One statement both compares and terminates."""
     query = (
         f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE pid = {session.session:d} "
         f"AND {_BACKEND_START} = {session.started_us:d} "

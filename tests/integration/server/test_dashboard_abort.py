@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 import threading
-import time
+from concurrent.futures import ThreadPoolExecutor
 
 import httpx
 import psycopg
@@ -97,10 +97,10 @@ def test_api_frees_the_locks_of_a_frozen_owner(tmp_path, database, owner, is_bul
             preview = client.post(path, json=request).raise_for_status().json()
             assert query(database, HOLDER)
             confirmation = request | {"version": preview["version"], "dry_run": False}
-            started = time.monotonic()
-            client.post(path, json=confirmation).raise_for_status()
-            query(database, f"SET lock_timeout = '5s'; {hanging_owner.DEBIT}")
-            assert time.monotonic() - started < 5
+            with ThreadPoolExecutor() as pool:
+                response = pool.submit(client.post, path, json=confirmation)
+                query(database, f"SET lock_timeout = '5s'; {hanging_owner.DEBIT}")
+            response.result().raise_for_status()
 
 
 def test_locks_that_remain_are_shown_until_they_are_free(
