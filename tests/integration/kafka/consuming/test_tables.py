@@ -58,7 +58,9 @@ def test_command_adds_tables_only_if_the_role_may(app, capsys, command, unchange
     assert ADDED in capsys.readouterr().out
     assert list_tables(app.admin_url) == ALL_TABLES
     assert app.run(*command) == 0
-    assert capsys.readouterr() == without_create
+    report, _, skipped = without_create.out.partition("Skipped ")
+    assert capsys.readouterr() == (report, "")
+    assert ("syncpoint_position" in skipped) == (command == SCHEMA_APPLY)
 
 
 def test_printed_sql_creates_and_grants_the_tables(app, capsys):
