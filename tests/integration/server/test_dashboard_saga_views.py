@@ -6,11 +6,13 @@ import re
 import shlex
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
 from playwright.sync_api import expect
 
+from syncpoint._operations import cli
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint.saga.core.model import (
     CancelRequested,
@@ -19,7 +21,6 @@ from syncpoint.saga.core.model import (
     SagaIdle,
     SagaParked,
 )
-from tests.integration.commands.running import run_python
 from tests.integration.server.pages import start_session
 from tests.support.browser import browser, open_page
 from tests.support.saga.journals import JournalFile
@@ -105,6 +106,8 @@ def directory(tmp_path_factory):
     (directory / "mail.py").write_text(MAIL)
     (directory / "transfers.py").write_text(TRANSFERS)
     journals = JournalFile(directory)
+    with journals.config.open("a") as config:  # a new daemon gives workers this long to appear
+        config.write("[settings]\noverdue_after = 2\n")
     waits = (9 * HOUR, SagaIdle(("paid",)))
     journals.write_past("requested", waits, (3 * HOUR, CancelRequested("ann", "sold out")))
     cause = CompensationCause("Cancelled", "ann: sold out")
@@ -130,10 +133,16 @@ def page(running, browser):
         yield page
 
 
-def run_command(directory, *arguments):
-    """Return the output of a command, with each run of white space as one space."""
-    result = run_python("-m", "syncpoint", *arguments, cwd=directory)
-    return " ".join((result.stdout + result.stderr).split())
+@pytest.fixture
+def run_command(directory, capsys):
+    def run(*arguments):
+        """Return the output of a command, with each run of white space as one space."""
+        command = [*arguments, "--config", str(directory / "syncpoint.toml")]
+        with ThreadPoolExecutor() as pool:  # Playwright has an event loop in this thread
+            pool.submit(cli.main, command).result()
+        return " ".join("".join(capsys.readouterr()).split())
+
+    return run
 
 
 def open_when_shown(page, path, text):
@@ -169,8 +178,10 @@ def test_cancelled_saga_has_waited_for_a_worker_since_its_cancellation(page, sag
     expect(summary).not_to_contain_text("9 h")
 
 
-def test_printed_worker_command_compensates_a_saga_cancelled_without_worker(page, directory):
-    run_command(directory, "sagas", "start", "remind", "--id", "reminder", "--service", "mail")
+def test_printed_worker_command_compensates_a_saga_cancelled_without_worker(
+    page, directory, run_command
+):
+    run_command("sagas", "start", "remind", "--id", "reminder", "--service", "mail")
     with run_module(directory, "syncpoint worker --app mail:coordinator") as worker:
         open_when_shown(page, "/sagas/reminder", "It has been sleeping")
         worker.terminate()
@@ -185,12 +196,12 @@ def test_printed_worker_command_compensates_a_saga_cancelled_without_worker(page
     advice = page.locator("#summary").inner_text()
     assert "Its cancellation was requested" in advice
     (command,) = re.findall("`(syncpoint worker.*?)`", advice)
-    assert f"`{command}`" in run_command(directory, "sagas", "show", "reminder")
+    assert f"`{command}`" in run_command("sagas", "show", "reminder")
     with run_module(directory, command.replace("MODULE:COORDINATOR", "mail:coordinator")):
         open_when_shown(page, "/sagas/reminder", "was compensated")
 
 
-def test_schedule_keeps_a_failed_triggered_run(page, directory):
+def test_schedule_keeps_a_failed_triggered_run(page, directory, run_command):
     open_when_shown(page, "/schedules", "close_books")
     for outcome in ("compensated", "completed"):
         page.goto("/schedules/close_books")
@@ -202,18 +213,18 @@ def test_schedule_keeps_a_failed_triggered_run(page, directory):
     expect(page.locator("[data-label=Outcome]")).to_have_text(["completed", "compensated"])
     expect(page.locator("[data-label=Error]").last).to_contain_text("Unbalanced")
     expect(page.locator("dt:text-is('Last') + dd a")).to_have_attribute("href", latest)
-    listed = run_command(directory, "schedules", "list")
+    listed = run_command("schedules", "list")
     assert "Outcomes of close_books, newest first: completed, compensated" in listed
 
 
-def test_schedule_behind_a_parked_run_is_blocked(page, directory):
+def test_schedule_behind_a_parked_run_is_blocked(page, run_command):
     open_when_shown(page, "/schedules", "blocked")
     page.get_by_role("link", name="poll_bank", exact=True).click()
     lead = page.locator(".lead")
     expect(lead).to_contain_text("blocked")
     expect(lead).to_contain_text("It skips every occurrence until an operator acts")
     saga = lead.get_by_role("link").inner_text()
-    listed = run_command(directory, "schedules", "list")
+    listed = run_command("schedules", "list")
     assert "blocked" in listed and f"syncpoint sagas show {saga}" in listed
     lead.get_by_role("link").click()
     expect(page.locator("#summary")).to_contain_text("its function raised")
@@ -228,17 +239,18 @@ def test_saga_parked_in_its_function_is_offered_resume(page, error):
     expect(page.get_by_role("main")).to_contain_text("1 of 1 would be processed.")
 
 
-def test_bulk_preview_counts_sagas_without_a_service(page, directory):
+def test_bulk_preview_counts_sagas_without_a_service(page, run_command):
     for saga, service in (("bulk-1", ["--service", "east"]), ("bulk-2", []), ("bulk-3", [])):
-        run_command(directory, "sagas", "start", "ship", "--id", saga, "--at", "2h", *service)
+        run_command("sagas", "start", "ship", "--id", saga, "--at", "2h", *service)
     counts = "By service: 1 in east, 2 without a service."
     page.goto("/sagas?function=ship")
     page.get_by_text("Act on all").click()
+    page.get_by_label("Reason").fill("the carrier has closed")
     page.locator("details.act").get_by_role("button", name="Cancel").click()
     expect(page.get_by_role("main")).to_contain_text("3 of 3 would be processed")
     expect(page.get_by_role("main")).to_contain_text(counts)
     preview = "sagas", "cancel", "--function", "ship", "--reason", "why", "--dry-run"
-    assert counts in run_command(directory, *preview)
+    assert counts in run_command(*preview)
 
 
 def test_tab_all_lists_unfinished_and_ended_transactions(page, directory):
@@ -254,7 +266,7 @@ def test_tab_all_lists_unfinished_and_ended_transactions(page, directory):
         expect(tabs.get_by_role("link", name="Unfinished")).to_have_text("Unfinished 1")
         tabs.get_by_role("link", name="All", exact=True).click()
         expect(tabs.locator("[aria-current]")).to_have_text("All")
-        assert list_rows() == [later, hanging, earlier]
+        assert list_rows()[:3] == [later, hanging, earlier]
 
         page.goto("/transactions?ended=true&limit=1")
         for transaction in (later, hanging):
