@@ -66,7 +66,9 @@ def main() -> None:
         for stack in options.stacks:
             samples = measure(server, stack, options.rounds)
             by_hand = samples["hand"]
-            ratios = {mode: median(map(truediv, samples[mode], by_hand)) for mode in TARGETS}
+            ratios = {
+                mode: median(map(truediv, samples[mode], by_hand, strict=True)) for mode in TARGETS
+            }
             cells = " | ".join(f"{cell:.2f}" for cell in (median(by_hand), *ratios.values()))
             print(f"| {STACKS[stack].title} | {cells} |", flush=True)
             missed += [f"{stack} {mode}" for mode in TARGETS if ratios[mode] > TARGETS[mode]]

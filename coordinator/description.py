@@ -204,7 +204,7 @@ def decode_description(
     """Reverse `encode_description` as far as possible, with the payload codec `decode`."""
     try:
         stored = _stored_decoder.decode(data)
-    except (ValueError, msgspec.MsgspecError, RecursionError):
+    except ValueError, msgspec.MsgspecError, RecursionError:
         return UNNAMED
     payload = _Payload({}, "")
     plain = stored.payload
@@ -216,7 +216,7 @@ def decode_description(
         try:
             payload = _payload_decoder.decode(plain)
             is_encoded = plain != stored.payload
-        except (ValueError, msgspec.MsgspecError, RecursionError):
+        except ValueError, msgspec.MsgspecError, RecursionError:
             is_encoded = True
             missing = NOT_DECODED
     # A stored message may have been masked less.
@@ -250,7 +250,7 @@ def decode_locks(data: bytes) -> tuple[int, ...] | None:
     """Return the checksums of a stored description's locks, or None if it does not list them."""
     try:
         return _stored_decoder.decode(data).locks
-    except (ValueError, msgspec.MsgspecError, RecursionError):
+    except ValueError, msgspec.MsgspecError, RecursionError:
         return None
 
 

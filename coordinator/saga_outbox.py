@@ -11,13 +11,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Coroutine, Sequence
 from enum import StrEnum
-from typing import Any, Protocol, TypeVar, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 import msgspec
 
 from .model import TransactionId
-
-_T = TypeVar("_T")
 
 
 class RowKind(StrEnum):
@@ -138,7 +136,7 @@ class SagaOutboxSender(Protocol):
     async def store(self, caller: Any, row: SagaOutboxRow) -> None:
         """Insert a row, after `check`. Raises `ConfigurationError` if no worker would read it."""
 
-    def run_blocking(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
+    def run_blocking[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run, in this thread, a coroutine that only uses a synchronous caller."""
 
 

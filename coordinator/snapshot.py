@@ -21,7 +21,7 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack
 from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from .engine.locator import BranchLocator
 from .engine.statistics.stats import CoordinatorStats
@@ -73,7 +73,6 @@ process's pause, and otherwise falls by a quarter, so that many readers leave ti
 """
 MAX_REST_SECONDS = 2.5
 
-_T = TypeVar("_T")
 Readers = dict[str, SnapshotReader]
 Openers = Mapping[str, Callable[[], Awaitable[SnapshotReader]]]
 FrozenAction = Callable[[LogFreeze, Readers], Awaitable[None]]
@@ -415,7 +414,7 @@ class Snapshotter:
             f"show {xid.transaction}`"
         )
 
-    def _spawn(self, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
+    def _spawn[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         task = self._loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -435,14 +434,14 @@ def _too_slow_error(request: _Request) -> SnapshotUnavailable:
     )
 
 
-async def gather_all(calls: Iterable[Awaitable[_T]]) -> list[_T]:
+async def gather_all[T](calls: Iterable[Awaitable[T]]) -> list[T]:
     """Like `asyncio.gather`, but no call is still running when it raises."""
     results = await asyncio.gather(*calls, return_exceptions=True)
     errors = [result for result in results if isinstance(result, BaseException)]
     if errors:
         # `_Retry` comes last, because it promises that all readers are usable.
         raise min(errors, key=lambda error: isinstance(error, _Retry))
-    return cast("list[_T]", results)
+    return cast("list[T]", results)
 
 
 async def close_readers(readers: Readers) -> None:

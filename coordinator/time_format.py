@@ -12,7 +12,7 @@ def format_clock(at_ms: int, today_ms: int | None = None, *, precise: bool = Fal
     """Format a time in UTC. The date is left out if it is that of `today_ms`."""
     try:
         moment = datetime.fromtimestamp(at_ms // 1000, UTC)
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         return "after the year 9999"
     is_today = today_ms is not None and at_ms // DAY_MS == today_ms // DAY_MS
     date = "" if is_today else f"{moment:%Y-%m-%d} "

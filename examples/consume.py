@@ -30,7 +30,7 @@ async def book(record: Any) -> None:
     try:
         order = json.loads(record.value)
         entry = order["request"], order["account"], int(order["amount"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         # Not a valid order: keep it for an operator, and continue with the next record.
         await events.send("orders.broken", value=record.value, key=record.key)
         return

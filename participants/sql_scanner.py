@@ -11,9 +11,7 @@ from collections.abc import Callable, Iterator
 from enum import Enum, auto
 from functools import lru_cache, wraps
 from itertools import dropwhile
-from typing import Any, NamedTuple, TypeVar, cast
-
-_Classifier = TypeVar("_Classifier", bound=Callable[..., Any])
+from typing import Any, NamedTuple, cast
 
 MAX_SHORT_LENGTH = 10_000
 MAX_CACHED_LENGTH = 1_000_000
@@ -65,7 +63,7 @@ class Summary(NamedTuple):
     """The lowercase, unquoted names before a parenthesis in a query, including some keywords."""
 
 
-def cache_by_text(classify: _Classifier) -> _Classifier:
+def cache_by_text[Classifier: Callable[..., Any]](classify: Classifier) -> Classifier:
     """Cache a function whose first argument is SQL, for many short texts and a few long ones."""
     short = lru_cache(maxsize=1000)(classify)
     long = lru_cache(maxsize=8)(classify)
@@ -76,7 +74,7 @@ def cache_by_text(classify: _Classifier) -> _Classifier:
             return short(text, *args)
         return (long if len(text) <= MAX_CACHED_LENGTH else classify)(text, *args)
 
-    return cast("_Classifier", cached)
+    return cast("Classifier", cached)
 
 
 @lru_cache

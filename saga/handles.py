@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Generator
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from syncpoint.coordinator.transaction.context import note_write
 
 from .core.model import SagaState
 from .django_connections import outside_atomic
 
-T = TypeVar("T", covariant=True)
 
-
-class Handle(Protocol[T]):
+class Handle[T](Protocol):
     """A reference to a saga, for awaiting its result, reading its state or cancelling it."""
 
     @property
@@ -85,7 +83,7 @@ class Handle(Protocol[T]):
         """
 
 
-class BlockingHandle(Protocol[T]):
+class BlockingHandle[T](Protocol):
     """The synchronous version of `Handle`."""
 
     @property

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from datetime import datetime
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -25,8 +25,6 @@ from .serialization.signature import (
     UserFunction,
     get_definition,
 )
-
-F = TypeVar("F", bound=DecoratedFunction[Any])
 
 
 class SagaRegistry:
@@ -130,7 +128,9 @@ class SagaRegistry:
                 bind_schedule(function, function.schedule)
 
 
-def _add_function(defined: dict[str, F], function: F, *, is_remote: bool = False) -> F:
+def _add_function[F: DecoratedFunction[Any]](
+    defined: dict[str, F], function: F, *, is_remote: bool = False
+) -> F:
     if function.name in defined:
         definition = get_definition(function)
         other = get_definition(defined[function.name])

@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from time import sleep
-from typing import TypeVar
 
 from ..errors import ConfigurationError, install_command, one_line
 from ..runtime.posix import exclusive_file_lock, print_progress
@@ -23,10 +22,8 @@ CHANNEL = "conda-forge"
 RETRY_DELAYS = (1.0, 2.0, 4.0)
 """Seconds to wait before each retry."""
 
-_T = TypeVar("_T")
 
-
-def retry_download(download: Callable[[], _T]) -> _T:
+def retry_download[T](download: Callable[[], T]) -> T:
     """Call `download`, retrying after each of `RETRY_DELAYS`. The last error propagates.
 
     An `ImportError` is raised immediately, because waiting does not install a missing package.

@@ -19,7 +19,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, ClassVar, Generic, Self, TypeVar
+from typing import Any, ClassVar, Self
 
 from ..errors import ConfigurationError, one_line
 from ..runtime.posix import require_posix
@@ -367,16 +367,13 @@ class ClusterNode(ServerProcess):
         return in_time
 
 
-_Node = TypeVar("_Node", bound=ClusterNode)
-
-
-class EmbeddedCluster(Startable, Generic[_Node]):
+class EmbeddedCluster[Node: ClusterNode](Startable):
     """A group of one or more local servers. Methods block; from asyncio use `asyncio.to_thread`.
 
     `name` becomes part of the directory name. Subclasses supply the program.
     """
 
-    def __init__(self, name: str, nodes: Sequence[_Node]) -> None:
+    def __init__(self, name: str, nodes: Sequence[Node]) -> None:
         self.each = tuple(nodes)
         self._name = name
         self._group: ProcessGroup | None = None
@@ -447,7 +444,7 @@ class EmbeddedCluster(Startable, Generic[_Node]):
     def is_running(self) -> bool:
         return all(server.is_running for server in self.each)
 
-    def __getitem__(self, index: int) -> _Node:
+    def __getitem__(self, index: int) -> Node:
         return self.each[index]
 
     def __repr__(self) -> str:
@@ -458,7 +455,7 @@ class EmbeddedCluster(Startable, Generic[_Node]):
         assert self._group is not None
         return self._group
 
-    def _start(self, servers: Sequence[_Node]) -> None:
+    def _start(self, servers: Sequence[Node]) -> None:
         """Launch those of `servers` that are stopped, and wait until all are ready."""
         if self._group is None:
             raise ConfigurationError("these servers do not exist: start the whole cluster first")
@@ -482,9 +479,9 @@ class EmbeddedCluster(Startable, Generic[_Node]):
         """Assign ports and settings to all servers, whose directories are new and empty."""
 
     @abstractmethod
-    def _command(self, server: _Node) -> Sequence[str]:
+    def _command(self, server: Node) -> Sequence[str]:
         """Return the command line of a server, which runs in its own directory."""
 
     @abstractmethod
-    def _wait_until_ready(self, servers: Sequence[_Node], deadline: float) -> None:
+    def _wait_until_ready(self, servers: Sequence[Node], deadline: float) -> None:
         """Wait until the servers are ready. Raises `ConfigurationError` at `deadline`."""

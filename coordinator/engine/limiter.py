@@ -41,7 +41,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from operator import attrgetter, countOf
-from typing import Generic, Protocol, TypeVar, cast
+from typing import Protocol, cast
 
 from ..errors import Overloaded
 from ..runtime.scheduling import bind_clock, get_deadline_timer
@@ -77,8 +77,6 @@ Otherwise a caller that retries in a loop would never yield to the transactions 
 
 _MEAN_WINDOW = 64
 _MAX_LISTED_HOLDERS = 5
-
-_T = TypeVar("_T")
 
 
 class LimitExplainer(Protocol):
@@ -560,18 +558,18 @@ class ConcurrencySlot:
             limiter.note_release(self)
 
 
-class WaitQueue(Generic[_T]):
+class WaitQueue[T]:
     """A FIFO queue of waiters, each with its own deadline.
 
     `undo` is called with the item of a waiter that is cancelled just after being woken.
     """
 
-    def __init__(self, undo: Callable[[_T], None]) -> None:
+    def __init__(self, undo: Callable[[T], None]) -> None:
         self._undo = undo
-        self.waiters: dict[asyncio.Future[None], _T] = {}
+        self.waiters: dict[asyncio.Future[None], T] = {}
         """The waiters and their items, in order. Read-only for other classes."""
 
-    async def wait(self, item: _T, until: float, describe_timeout: Callable[[], str]) -> None:
+    async def wait(self, item: T, until: float, describe_timeout: Callable[[], str]) -> None:
         """Wait until `wake_next` returns `item`. If this raises, the item was not served.
 
         Raises:
@@ -593,13 +591,13 @@ class WaitQueue(Generic[_T]):
             if waiter in self.waiters:
                 self._remove(waiter)
 
-    def _add(self, waiter: asyncio.Future[None], item: _T) -> None:
+    def _add(self, waiter: asyncio.Future[None], item: T) -> None:
         self.waiters[waiter] = item
 
-    def _remove(self, waiter: asyncio.Future[None]) -> _T:
+    def _remove(self, waiter: asyncio.Future[None]) -> T:
         return self.waiters.pop(waiter)
 
-    def wake_next(self) -> _T | None:
+    def wake_next(self) -> T | None:
         """Wake the first waiter and return its item, or None if the queue is empty."""
         while self.waiters:
             waiter = next(iter(self.waiters))
@@ -609,7 +607,7 @@ class WaitQueue(Generic[_T]):
                 return item
         return None
 
-    def wake_first(self, matches: Callable[[_T], bool]) -> _T | None:
+    def wake_first(self, matches: Callable[[T], bool]) -> T | None:
         """Like `wake_next`, for the first waiter whose item matches."""
         for waiter, item in self.waiters.items():
             if not waiter.done() and matches(item):

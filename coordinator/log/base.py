@@ -29,7 +29,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapp
 from contextlib import AbstractAsyncContextManager
 from functools import partial, wraps
 from inspect import ismethod
-from typing import Any, Protocol, TypeVar, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 import msgspec
 
@@ -86,11 +86,8 @@ LOG_OPERATION_KINDS = tuple(_TIMED_METHODS)
 LatencyObserver = Callable[[str, Awaitable[Any]], Awaitable[Any]]
 """Callback that takes a kind from `LOG_OPERATION_KINDS` and an awaitable, and times it."""
 
-_Method = TypeVar("_Method", bound=Callable[..., Awaitable[Any]])
-_LogClass = TypeVar("_LogClass", bound=type)
 
-
-def timed(cls: _LogClass) -> _LogClass:
+def timed[LogClass: type](cls: LogClass) -> LogClass:
     """Decorate an implementation of `Log` so that its `watch`, if set, times its requests."""
     for kind, names in _TIMED_METHODS.items():
         for name in names:
@@ -108,7 +105,7 @@ def _time_method(kind: str, method: Callable[..., Awaitable[Any]]) -> Callable[.
     return wrapper
 
 
-def for_background(method: _Method) -> _Method:
+def for_background[Method: Callable[..., Awaitable[Any]]](method: Method) -> Method:
     """Return a log's bound method for writes that no outcome depends on.
 
     They are not timed, and faults that a test injects into the log later do not affect them.

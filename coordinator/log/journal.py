@@ -282,7 +282,7 @@ class Journal(Protocol):
         Unlike the other methods, this may take several transactions, so that it delays no writer.
         """
 
-    def scan_starts(self, search: RunSearch) -> AsyncGenerator[list[ScannedStart], None]:
+    def scan_starts(self, search: RunSearch) -> AsyncGenerator[list[ScannedStart]]:
         """Yield the start records in the search's range and order, a batch per transaction.
 
         Ended runs are omitted if `ended` is False. The other conditions are ignored, and a start

@@ -211,7 +211,7 @@ class MemoryLog:
     async def search_sagas(self, search: RunSearch, limit: int) -> Sequence[SagaRun]:
         return self._require_open().sagas.search(search, limit)
 
-    async def scan_starts(self, search: RunSearch) -> AsyncGenerator[list[ScannedStart], None]:
+    async def scan_starts(self, search: RunSearch) -> AsyncGenerator[list[ScannedStart]]:
         yield self._require_open().sagas.list_starts(search)
 
     async def set_due_time(self, run: RunId, entries: int, due_ms: int) -> bool:

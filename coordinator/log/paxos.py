@@ -79,7 +79,7 @@ class PaxosLog(UnidentifiedStoreLog):
         )
         return await collect(store, candidates, search, limit)
 
-    def scan_starts(self, search: RunSearch) -> AsyncGenerator[list[ScannedStart], None]:
+    def scan_starts(self, search: RunSearch) -> AsyncGenerator[list[ScannedStart]]:
         table = current_rows_sql(self.location.schema)
         return scan_starts(self._select, table, self._require_open().layout, search)
 

@@ -9,9 +9,6 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TypeVar
-
-_T = TypeVar("_T")
 
 poll_epoch: ContextVar[int | None] = ContextVar("syncpoint_poll_epoch", default=None)
 
@@ -30,7 +27,7 @@ def polling(epoch: int | None) -> Iterator[None]:
         poll_epoch.reset(token)
 
 
-async def iter_polled(listing: AsyncIterator[_T], epoch: int | None) -> AsyncIterator[_T]:
+async def iter_polled[T](listing: AsyncIterator[T], epoch: int | None) -> AsyncIterator[T]:
     """Apply `polling` to a listing, but not to the body of the caller's loop."""
     while True:
         with polling(epoch):

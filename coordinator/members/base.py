@@ -105,8 +105,10 @@ class MemberCounters(msgspec.Struct, frozen=True):
             committed=self.committed - internal.committed,
             aborted=self.aborted - internal.aborted,
             unknown=self.unknown - internal.unknown,
-            durations=tuple(map(sub, self.durations, internal.durations)),
-            long_durations=tuple(map(sub, self.long_durations, internal.long_durations)),
+            durations=tuple(map(sub, self.durations, internal.durations, strict=False)),
+            long_durations=tuple(
+                map(sub, self.long_durations, internal.long_durations, strict=False)
+            ),
             failed=self.failed - internal.failed,
             deadlocks=self.deadlocks - internal.deadlocks,
             internal=msgspec.UNSET,

@@ -190,7 +190,7 @@ class FileMembership:
                 _write(descriptor, heartbeat)
                 # Renamed last: a file under a member's id is always locked while that member lives.
                 os.rename(path, self.directory / member)
-            except (BlockingIOError, FileNotFoundError):
+            except BlockingIOError, FileNotFoundError:
                 os.close(descriptor)
             except BaseException:
                 with contextlib.suppress(OSError):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from .scheduling import RECANCEL_SECONDS, get_deadline_timer, stop_tasks
 
@@ -13,10 +13,8 @@ CONNECT_SECONDS = 15.0
 UNCLAIMED_SECONDS = 30.0
 """How long a connection that came too late for its request is kept for the next one."""
 
-_Connection = TypeVar("_Connection")
 
-
-class Connector(Generic[_Connection]):
+class Connector[Connection]:
     """Opens connections for requests whose timeout may be shorter than a login.
 
     If each attempt ended with its request, a slow login would never finish. If requests only waited
@@ -30,13 +28,13 @@ class Connector(Generic[_Connection]):
 
     def __init__(
         self,
-        connect: Callable[[], Coroutine[Any, Any, _Connection]],
-        disconnect: Callable[[_Connection], object],
+        connect: Callable[[], Coroutine[Any, Any, Connection]],
+        disconnect: Callable[[Connection], object],
     ) -> None:
         self._connect = connect
         self._disconnect = disconnect
-        self._abandoned: asyncio.Task[_Connection] | None = None
-        self._attempts: set[asyncio.Task[_Connection]] = set()
+        self._abandoned: asyncio.Task[Connection] | None = None
+        self._attempts: set[asyncio.Task[Connection]] = set()
         self._resets = 0
 
     @property
@@ -45,7 +43,7 @@ class Connector(Generic[_Connection]):
         attempt = self._abandoned
         return attempt is not None and attempt.done() and _has_connected(attempt)
 
-    async def connect(self, seconds: float | None = None) -> _Connection:
+    async def connect(self, seconds: float | None = None) -> Connection:
         """Return a new connection. Raises an attempt's error, or `TimeoutError` after `seconds`."""
         if (connection := self._take_abandoned()) is not None:
             return connection
@@ -84,7 +82,7 @@ class Connector(Generic[_Connection]):
         """Wait, after `reset`, until the attempts have released their sockets."""
         await stop_tasks(self._attempts, grace=RECANCEL_SECONDS)
 
-    def _take_abandoned(self) -> _Connection | None:
+    def _take_abandoned(self) -> Connection | None:
         attempt = self._abandoned
         if attempt is None or not attempt.done():
             return None
@@ -92,7 +90,7 @@ class Connector(Generic[_Connection]):
         get_deadline_timer(attempt.get_loop()).clear(self)
         return attempt.result() if _has_connected(attempt) else None
 
-    def _keep_result(self, attempt: asyncio.Task[_Connection]) -> None:
+    def _keep_result(self, attempt: asyncio.Task[Connection]) -> None:
         if attempt is not self._abandoned:
             return
         if _has_connected(attempt):
@@ -109,7 +107,7 @@ class Connector(Generic[_Connection]):
             get_deadline_timer(attempt.get_loop()).clear(self)
             self._discard(attempt)
 
-    def _discard(self, attempt: asyncio.Task[_Connection]) -> None:
+    def _discard(self, attempt: asyncio.Task[Connection]) -> None:
         if attempt.cancel():
             attempt.add_done_callback(self._discard)  # a driver can lose the cancellation
         elif _has_connected(attempt):

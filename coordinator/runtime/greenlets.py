@@ -18,14 +18,12 @@ import threading
 import time
 from collections.abc import Callable
 from importlib import import_module
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
 
 from ..errors import ConfigurationError
 from . import asyncio_compat
 from .retry import Backoff
-
-_T = TypeVar("_T")
 
 _REQUIRED_PATCHES = ("threading", "select", "socket", "queue", "time")
 _traced_hubs: WeakSet[Any] = WeakSet()
@@ -174,7 +172,7 @@ def _restore_loop_state(greenlet: Any) -> None:
         asyncio_compat.enter_task(state.loop, state.task)
 
 
-def call_in_native_thread(function: Callable[..., _T], *args: Any) -> _T:
+def call_in_native_thread[T](function: Callable[..., T], *args: Any) -> T:
     """Call a function that blocks in C. Under gevent, other greenlets run until it returns."""
     if not is_gevent_active():
         return function(*args)
@@ -182,7 +180,7 @@ def call_in_native_thread(function: Callable[..., _T], *args: Any) -> _T:
         pending = import_module("gevent").get_hub().threadpool.spawn(function, *args)
     except RuntimeError:  # no thread can be started, as during interpreter shutdown
         return function(*args)
-    result: _T = pending.get()
+    result: T = pending.get()
     return result
 
 

@@ -15,15 +15,13 @@ from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import Context
 from time import monotonic
-from typing import Any, Generic, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from ..errors import ConfigurationError
 from . import frames, greenlets
 from .greenlets import is_gevent_active
 from .scheduling import get_deadline_timer
-
-_T = TypeVar("_T")
 
 BLOCKED_LOOP_TIMEOUT = 30.0
 _INITIAL_WAIT = 1.0
@@ -36,11 +34,11 @@ class EventLoopBlocked(ConfigurationError):
     """An event loop was unresponsive for too long. The coroutine's progress is unknown."""
 
 
-def run_on_loop(
+def run_on_loop[T](
     loop: asyncio.AbstractEventLoop,
-    coroutine: Coroutine[Any, Any, _T],
+    coroutine: Coroutine[Any, Any, T],
     seconds: float = BLOCKED_LOOP_TIMEOUT,
-) -> _T:
+) -> T:
     """Run a coroutine on another thread's event loop, and return its result or raise its error.
 
     The coroutine sees the caller's context variables. It is cancelled if the waiting thread is
@@ -66,18 +64,18 @@ def run_on_loop(
     return call.take_result()
 
 
-class _LoopCall(Generic[_T]):
+class _LoopCall[T]:
     """A coroutine that a thread waits for, by acquiring `pending`.
 
     `asyncio.run_coroutine_threadsafe` costs twice as much, because it chains two futures and needs
     another iteration of the loop.
     """
 
-    _result: _T
+    _result: T
     _has_returned = False
     _task: asyncio.Future[None] | None = None
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, _T]) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, T]) -> None:
         self._loop = loop
         self._coroutine = coroutine
         self.pending = threading.Lock()
@@ -124,7 +122,7 @@ class _LoopCall(Generic[_T]):
                     "never with `.result()` or `.join()` in a coroutine"
                 )
 
-    def take_result(self) -> _T:
+    def take_result(self) -> T:
         if not self._has_returned:
             assert self._task is not None
             if self._task.cancelled():
@@ -136,11 +134,11 @@ class _LoopCall(Generic[_T]):
         return self._result
 
 
-def run_or_undo(
-    run: Callable[[Coroutine[Any, Any, _T]], _T],
-    acquire: Callable[[], Coroutine[Any, Any, _T]],
-    undo: Callable[[_T], Coroutine[Any, Any, None]],
-) -> _T:
+def run_or_undo[T](
+    run: Callable[[Coroutine[Any, Any, T]], T],
+    acquire: Callable[[], Coroutine[Any, Any, T]],
+    undo: Callable[[T], Coroutine[Any, Any, None]],
+) -> T:
     """Acquire a resource on an event loop, and undo that if the waiting thread is interrupted.
 
     Cancellation alone would leak the resource if `acquire` had just finished.
@@ -150,7 +148,7 @@ def run_or_undo(
         acquire: Returns the resource, and cleans up after itself if it is cancelled.
         undo: Releases the resource. It runs on the loop, in the background.
     """
-    acquired: list[tuple[asyncio.AbstractEventLoop, _T]] = []
+    acquired: list[tuple[asyncio.AbstractEventLoop, T]] = []
     is_abandoned = False
 
     def undo_once() -> None:
@@ -161,7 +159,7 @@ def run_or_undo(
         if not loop.is_closed():
             asyncio.run_coroutine_threadsafe(undo(resource), loop)
 
-    async def acquire_and_record() -> _T:
+    async def acquire_and_record() -> T:
         resource = await acquire()
         acquired.append((asyncio.get_running_loop(), resource))
         if is_abandoned:
@@ -182,11 +180,11 @@ class _FallbackExecutor(ThreadPoolExecutor):
     It then runs each call inline, which blocks the loop. Otherwise DNS lookups would fail.
     """
 
-    def submit(self, fn: Callable[..., _T], /, *args: Any, **kwargs: Any) -> Future[_T]:
+    def submit[T](self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         try:
             return super().submit(fn, *args, **kwargs)
         except RuntimeError:
-            future: Future[_T] = Future()
+            future: Future[T] = Future()
             try:
                 future.set_result(fn(*args, **kwargs))
             except Exception as error:
@@ -205,7 +203,7 @@ class LoopThread:
         self._thread = threading.Thread(target=self.loop.run_forever, name=name, daemon=True)
         self._thread.start()
 
-    def run(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
+    def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         return run_on_loop(self.loop, coroutine)
 
     def stop(self) -> None:
@@ -254,7 +252,7 @@ _idle: WeakKeyDictionary[asyncio.AbstractEventLoop, dict[int, list[_Worker]]] = 
 """The waiting threads by loop and process id: a forked child inherits a loop, but no threads."""
 
 
-async def run_in_thread(call: Callable[[], _T], undo: Callable[[_T], object] | None = None) -> _T:
+async def run_in_thread[T](call: Callable[[], T], undo: Callable[[T], object] | None = None) -> T:
     """Run a call in an idle or new thread; the loop's executor may be full of its callers.
 
     Args:
@@ -265,7 +263,7 @@ async def run_in_thread(call: Callable[[], _T], undo: Callable[[_T], object] | N
         The result of the call.
     """
     loop = asyncio.get_running_loop()
-    result: Future[_T] = Future()
+    result: Future[T] = Future()
     finished = loop.create_future()
 
     def wake() -> None:

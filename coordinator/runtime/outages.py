@@ -114,7 +114,7 @@ async def _is_unwritable(
     try:
         async with asyncio.timeout(PROBE_TIMEOUT):
             return await probe._was_read_only(since, transaction)
-    except (TransactionError, TimeoutError):
+    except TransactionError, TimeoutError:
         return True  # an outage in any case
 
 

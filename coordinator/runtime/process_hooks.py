@@ -52,7 +52,7 @@ import threading
 from collections.abc import Callable, Collection
 from functools import update_wrapper
 from types import FunctionType
-from typing import Any, TypeAlias
+from typing import Any
 from weakref import WeakKeyDictionary
 
 
@@ -132,7 +132,7 @@ def _current_registry() -> _Registry:
     return _registries.get(pid) or _registries.setdefault(pid, _Registry())
 
 
-Function: TypeAlias = Callable[..., Any]
+type Function = Callable[..., Any]
 
 
 class Patch:

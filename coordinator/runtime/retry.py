@@ -7,12 +7,9 @@ import errno
 import random
 from collections.abc import Awaitable, Callable, Iterator
 from enum import Enum
-from typing import TypeVar
 
 from ..errors import ProtocolError, TransactionError
 from ..sanitize import get_error_message
-
-_T = TypeVar("_T")
 
 MAX_DOUBLINGS = 100
 """Bounds the exponent, since an action that fails for days does so thousands of times."""
@@ -65,14 +62,14 @@ class RetryAbandoned(Exception):
     """An action failed, and retrying would not help or is not this driver's responsibility."""
 
 
-async def retry_with_backoff(
+async def retry_with_backoff[T](
     description: str,
-    attempt: Callable[[], Awaitable[_T]],
+    attempt: Callable[[], Awaitable[T]],
     mode: RetryMode,
     backoff_range: tuple[float, float],
     on_failure: Callable[[str, int, Exception], None],
     failure: Exception | None = None,
-) -> _T:
+) -> T:
     """Call `attempt` until it succeeds, and return its result.
 
     Args:

@@ -14,7 +14,7 @@ from contextvars import Context, copy_context
 from functools import partial
 from operator import methodcaller
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 
 from uuid_utils import uuid1, uuid7
 
@@ -23,7 +23,6 @@ from .retry import exponential_delay
 
 logger = logging.getLogger("syncpoint.coordinator")
 
-_T = TypeVar("_T")
 Listener = Callable[[asyncio.Future[Any]], None]
 
 OVERDUE_TOLERANCE = 0.05
@@ -252,9 +251,9 @@ class IdleTimeout:
         self.seconds = LONG_IDLE_TIMEOUT if is_soon else SHORT_IDLE_TIMEOUT
 
 
-async def wait_with_timeout(
-    future: asyncio.Future[_T], seconds: float, on_timeout: Callable[[], object], parts: int = 1
-) -> _T:
+async def wait_with_timeout[T](
+    future: asyncio.Future[T], seconds: float, on_timeout: Callable[[], object], parts: int = 1
+) -> T:
     """Await a future. After `seconds`, call `on_timeout`, which must complete the future.
 
     The time passes in `parts`, each of which begins when the loop notices the end of the last. A

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 
 from ..errors import TransactionAborted
 from ..model import Outcome, Xid
@@ -13,8 +13,6 @@ from ..participant import Participant
 from .context import require_running, required_for_write
 from .transaction import RunningTransaction
 from .unawaited import EnlistmentHandle
-
-_T = TypeVar("_T")
 
 _READ_ONLY_HINT = (
     ". If it only reads, its adapter must pass read_only=True to require_transaction()"
@@ -87,7 +85,7 @@ class Transaction(Protocol):
             ConfigurationError: The participant does not belong to the transaction's coordinator.
         """
 
-    def run(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
+    def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on `loop` and wait for it, from the thread of a synchronous body.
 
         Args:
@@ -151,9 +149,9 @@ def require_transaction(
     return transaction
 
 
-def require_await(
-    transaction: Transaction, method: str, coroutine: Coroutine[Any, Any, _T]
-) -> Coroutine[Any, Any, _T]:
+def require_await[T](
+    transaction: Transaction, method: str, coroutine: Coroutine[Any, Any, T]
+) -> Coroutine[Any, Any, T]:
     """Make the transaction abort if the application has not awaited a coroutine by the commit.
 
     Args:
@@ -168,9 +166,9 @@ def require_await(
     return tracker.track_as(method.removesuffix("()"), coroutine)
 
 
-def create_handle(
-    transaction: Transaction, method: str, acquire: Callable[[], Coroutine[Any, Any, _T]]
-) -> EnlistmentHandle[_T]:
+def create_handle[T](
+    transaction: Transaction, method: str, acquire: Callable[[], Coroutine[Any, Any, T]]
+) -> EnlistmentHandle[T]:
     """Create the result of a method like `connection()`, for both `await` and `async with`.
 
     Args:

@@ -13,7 +13,7 @@ import inspect
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -58,7 +58,6 @@ TTL_MARGIN_SECONDS = 5.0
 
 
 _CommitCallback = Callable[[RunningTransaction], None]
-F = TypeVar("F", bound=Callable[..., Any])
 
 MAX_ATTEMPTS = 100
 _CAN_BEGIN = (Propagation.REQUIRED, Propagation.REQUIRES_NEW)
@@ -124,7 +123,7 @@ class TransactionalOptions(msgspec.Struct, frozen=True, kw_only=True):
         return self
 
 
-def decorate(
+def decorate[F: Callable[..., Any]](
     function: F,
     config: TransactionalOptions,
     engine: Callable[[], TransactionEngine],
@@ -147,7 +146,7 @@ def decorate(
     return _wrap_sync(function, body, host)
 
 
-def _wrap_async(
+def _wrap_async[F: Callable[..., Any]](
     function: F, body: _TransactionalFunction, engine: Callable[[], TransactionEngine]
 ) -> F:
     async def run_once(
@@ -225,7 +224,9 @@ def _wrap_async(
     return wrapper  # type: ignore[return-value]
 
 
-def _wrap_sync(function: F, body: _TransactionalFunction, host: LoopHost) -> F:
+def _wrap_sync[F: Callable[..., Any]](
+    function: F, body: _TransactionalFunction, host: LoopHost
+) -> F:
     operation = f"{body.name} is not a coroutine function, so its transaction"
     hint = body.hint
 

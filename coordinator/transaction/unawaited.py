@@ -21,7 +21,7 @@ from functools import partial
 from inspect import CORO_CREATED, getcoroutinestate
 from opcode import opmap
 from types import CoroutineType, FrameType
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn
 from weakref import ref
 
 from ..errors import TransactionAborted, add_advice
@@ -136,8 +136,6 @@ def _note_collection(phase: str, _: object) -> None:
     _gc_thread = threading.get_ident() if phase == "start" else 0
 
 
-_T = TypeVar("_T")
-
 PRUNE_THRESHOLD = 64
 
 
@@ -152,7 +150,7 @@ class AwaitTracker:
         self._others: list[Callable[[], str]] = []
         self._prune_at = PRUNE_THRESHOLD
 
-    def track(self, coroutine: _T) -> _T:
+    def track[T](self, coroutine: T) -> T:
         """Track a coroutine until it has started, and return it."""
         calls = self._calls
         calls.append(ref(coroutine))
@@ -161,7 +159,7 @@ class AwaitTracker:
             self._prune_at = 2 * len(self._calls) + PRUNE_THRESHOLD
         return coroutine
 
-    def track_as(self, name: str, coroutine: _T) -> _T:
+    def track_as[T](self, name: str, coroutine: T) -> T:
         """Track a coroutine under the name by which its caller knows it, and return it."""
         coroutine.__qualname__ = name  # type: ignore[attr-defined]
         return self.track(coroutine)
@@ -224,7 +222,7 @@ GC_HOOK = ProcessHook(
 )
 
 
-class EnlistmentHandle(Generic[_T]):
+class EnlistmentHandle[T]:
     """Awaitable and async context manager for the current transaction's connection or session.
 
     Methods such as `PostgreSQL.connection()` and `PostgreSQL.session()` return it.
@@ -244,13 +242,13 @@ class EnlistmentHandle(Generic[_T]):
         self._unawaited = [method]
         # The callback holds no transaction, which avoids a reference cycle.
         handed_out.track_other(partial("".join, self._unawaited))
-        self._acquire: Callable[[], Coroutine[Any, Any, _T]] = acquire
+        self._acquire: Callable[[], Coroutine[Any, Any, T]] = acquire
 
-    def __await__(self) -> Generator[Any, Any, _T]:
+    def __await__(self) -> Generator[Any, Any, T]:
         self._unawaited.clear()
         return self._acquire().__await__()
 
-    async def __aenter__(self) -> _T:
+    async def __aenter__(self) -> T:
         return await self
 
     async def __aexit__(self, *_: object) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 from urllib.parse import quote, urlencode
 
 from ..errors import ConfigurationError
@@ -128,7 +128,7 @@ class SecretURL(Protocol):
         """Return the URL."""
 
 
-URLSource: TypeAlias = str | SQLAlchemyURL | PydanticURL | SecretURL
+type URLSource = str | SQLAlchemyURL | PydanticURL | SecretURL
 """A URL or a libpq connection string, or an object that holds one."""
 
 

@@ -181,7 +181,7 @@ def field_annotations(member: UnionMember) -> dict[str, Any]:
 def _class_annotations(cls: type) -> dict[str, Any]:
     try:
         annotations = typing.get_type_hints(cls, include_extras=True)
-    except (NameError, TypeError):  # unresolved names count as Any
+    except NameError, TypeError:  # unresolved names count as Any
         annotations = {}
         for base in reversed(cls.__mro__):
             annotations.update(getattr(base, "__annotations__", {}))

@@ -93,9 +93,9 @@ def is_identical(value: Any, copy: Any) -> bool:
     if cls in _ATOMS:
         return bool(value == copy)
     if isinstance(value, msgspec.Struct) and not cls.__struct_config__.dict:
-        return all(map(is_identical, astuple(value), astuple(copy)))
+        return all(map(is_identical, astuple(value), astuple(copy), strict=False))
     if isinstance(value, list | tuple):
-        return len(value) == len(copy) and all(map(is_identical, value, copy))
+        return len(value) == len(copy) and all(map(is_identical, value, copy, strict=True))
     if isinstance(value, dict):
         keys = {key: key for key in copy}  # msgspec may reorder the keys of a TypedDict
         return value.keys() == copy.keys() and all(

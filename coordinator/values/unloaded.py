@@ -12,13 +12,12 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from datetime import date, datetime
 from decimal import Decimal
-from typing import Any, TypeVar
+from typing import Any
 from uuid import UUID
 
 from . import records
 from .errors import UnloadedAttribute
 
-_Encoded = TypeVar("_Encoded")
 _Unloaded = dict[tuple[type, str], list[object]]
 """The objects that lack an attribute, by their class and its name."""
 
@@ -26,7 +25,7 @@ _SCALARS = frozenset({str, int, float, bool, bytes, type(None), date, datetime, 
 _COLLECTIONS = (list, tuple, set, frozenset, deque)
 
 
-def encode_loaded(value: object, encode: Callable[[Any], _Encoded]) -> _Encoded:
+def encode_loaded[Encoded](value: object, encode: Callable[[Any], Encoded]) -> Encoded:
     """Return `encode(value)`, or raise `UnloadedAttribute` if that needs an unloaded attribute."""
     may_have_rows = type(value) not in _SCALARS and "sqlalchemy.orm" in sys.modules
     if not may_have_rows or not (before := _find_unloaded(value)):

@@ -139,7 +139,7 @@ async def apply_intervention(
         state: SagaJournalState | None
         try:
             state = await store.read_state(journal, run)
-        except (ValueError, ProtocolError):
+        except ValueError, ProtocolError:
             if request.verb != "terminate":
                 raise
             state = None
@@ -211,7 +211,7 @@ async def list_choices(journal: Journal, run: SagaRun) -> list[SagaChoice]:
         return []
     try:
         state = await store.read_state(journal, run)
-    except (ValueError, ProtocolError):
+    except ValueError, ProtocolError:
         return [SagaChoice("terminate")]
     choices = [
         SagaChoice(verb)

@@ -111,6 +111,6 @@ async def _read_identity(database: PostgresURL, timeout: float) -> str | None:
             (rows,) = await session.query(_IDENTITY_QUERY, timeout)
         finally:
             session.close()
-    except (LogUnavailable, ConfigurationError):
+    except LogUnavailable, ConfigurationError:
         return None
     return str(rows[0][0])

@@ -39,7 +39,7 @@ async def find_remaining_children(
             return None
         try:
             child = await read_state(journal, run)
-        except (ValueError, ProtocolError):
+        except ValueError, ProtocolError:
             return _describe(run, "terminate")
         action = _choose_stop_action(child)
         if is_cancelled and (action != "terminate" or child.cause is not None):
@@ -105,7 +105,7 @@ class ParentWaits:
             return set(), None
         try:
             state = await read_state(self._journal, parent)
-        except (ValueError, ProtocolError):
+        except ValueError, ProtocolError:
             return None, get_parent_link(parent)
         links = state.children.links
         return {key for key in links if waits_for_child(state, links[key])}, get_parent_link(parent)

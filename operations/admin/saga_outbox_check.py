@@ -51,7 +51,7 @@ async def _check_other_clusters(coordinator: Coordinator, database: str) -> list
         async with asyncio.timeout(READ_TIMEOUT):
             overdue_after = coordinator.settings.overdue_after
             other = await outbox.find_other_cluster(coordinator.cluster, overdue_after)
-    except (TransactionError, TimeoutError):
+    except TransactionError, TimeoutError:
         return [Finding(_SUBJECT, Level.NOTE, "the rows of other clusters cannot be read")]
     if other is None:
         return []

@@ -139,7 +139,7 @@ class SagaReader(msgspec.Struct, frozen=True):
         """Return a timeline with its secrets, and its entries unless it is an LRA's or encoded."""
         try:
             timeline, entries = await self._read_whole(run)
-        except (ValueError, ProtocolError):
+        except ValueError, ProtocolError:
             if (last := await store.read_termination(self.journal, run)) is None:
                 raise
             return read_timeline([last]), [last]
@@ -357,7 +357,7 @@ async def _find_line_breaks(reader: SagaReader, view: SagaView) -> dict[str, str
         return {}
     try:
         timeline, _, masker = await reader.read_detailed(run)
-    except (ValueError, ProtocolError):
+    except ValueError, ProtocolError:
         return {}
     search = BlockerSearch(reader, MAX_DESCENDANTS_PER_ROW)
     blocker = await search.find(view.run, (), list_failed(timeline))
@@ -445,7 +445,7 @@ async def _list_blocker_choices(journal: Journal, blocker: Blocker) -> list[Saga
 
 async def iter_selected_sagas(
     reader: SagaReader, selection: SagaSelection, coverage: SearchCoverage | None = None
-) -> AsyncGenerator[tuple[SagaRun, SagaView], None]:
+) -> AsyncGenerator[tuple[SagaRun, SagaView]]:
     """Yield the selected runs with their views, reading the log on demand."""
     coverage = coverage or SearchCoverage()
     summarize = partial(build_saga_view, reader)

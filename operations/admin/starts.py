@@ -116,7 +116,7 @@ async def start_saga(
             at_ms=at_ms,
             ahead_ms=ahead_ms,
         )
-    except (LogUnavailable, PayloadCodecError):
+    except LogUnavailable, PayloadCodecError:
         raise
     except TransactionError as error:
         raise SagaIdTaken(

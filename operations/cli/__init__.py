@@ -77,7 +77,7 @@ def main(arguments: list[str] | None = None) -> int:
             raise KeyboardInterrupt
     except typer.TyperException as error:
         return _report_failure(mask_arguments(_format_usage_error(error), given), error.exit_code)
-    except (KeyboardInterrupt, typer.Abort):
+    except KeyboardInterrupt, typer.Abort:
         return _report_failure(
             "interrupted; nothing is left running, and it can be run again", ExitCode.INTERRUPTED
         )

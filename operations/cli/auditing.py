@@ -16,7 +16,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from enum import Enum, auto
 from pathlib import Path
-from typing import Annotated, Any, TypeVar, cast
+from typing import Annotated, Any, cast
 
 import msgspec
 import typer
@@ -52,8 +52,6 @@ _OUTCOME_BY_EXIT_CODE: dict[int, str] = {
     ExitCode.NOT_FOUND: "refused: not found",
 }
 
-
-_Command = TypeVar("_Command", bound=Callable[..., int])
 
 TokenOption = Annotated[
     str | None,
@@ -136,7 +134,7 @@ def set_outcome(text: str, targets: Sequence[str] = ()) -> None:
     _outcomes.get([]).append((text, targets))
 
 
-def audited(
+def audited[Command: Callable[..., int]](
     action: str,
     role: Role,
     *,
@@ -144,7 +142,7 @@ def audited(
     recording: Recording = Recording.REQUIRED,
     load_context: ContextLoader = _load_context,
     creates_first_admin: bool = False,
-) -> Callable[[_Command], _Command]:
+) -> Callable[[Command], Command]:
     """Add `--token` to a command, check the role before it runs, and record it in the audit log.
 
     The command's parameters `reason` and `dry_run` are used if it has them.
@@ -162,7 +160,7 @@ def audited(
     """
     spec = AuditedAction(action, role, target, recording, load_context, creates_first_admin)
 
-    def decorate(command: _Command) -> _Command:
+    def decorate(command: Command) -> Command:
         signature = inspect.signature(command, eval_str=True)
 
         @functools.wraps(command)
@@ -183,7 +181,7 @@ def audited(
         )
         parameters = [*signature.parameters.values(), option]
         vars(run).update(__signature__=signature.replace(parameters=parameters), audited=spec)
-        return cast(_Command, run)
+        return cast(Command, run)
 
     return decorate
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Annotated, Any, cast
 
 import msgspec
 import typer
@@ -50,7 +50,6 @@ _AUDIT_PREFIXES = {
     ExitCode.NEEDS_ATTENTION: "refused: ",
 }
 
-_T = TypeVar("_T")
 
 app = typer.Typer()
 
@@ -395,7 +394,7 @@ async def _apply(action: GroupAction) -> Verdict:
         set_outcome(outcome, action.list_affected())
 
 
-async def _run_open(coordinator: Coordinator, operation: Callable[[], Awaitable[_T]]) -> _T:
+async def _run_open[T](coordinator: Coordinator, operation: Callable[[], Awaitable[T]]) -> T:
     """Open the coordinator for an operation, and convert driver errors to a command's error."""
     async with open_coordinator(coordinator):
         try:

@@ -46,6 +46,6 @@ def command_source() -> str:
 def _local_user() -> str:
     try:
         user = getpass.getuser()
-    except (KeyError, OSError, ImportError):  # in a container, the uid may have no user name
+    except KeyError, OSError, ImportError:  # in a container, the uid may have no user name
         user = str(os.getuid()) if hasattr(os, "getuid") else "unknown"
     return f"{user}@{socket.gethostname()}"

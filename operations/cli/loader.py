@@ -15,7 +15,6 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, context
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -52,7 +51,6 @@ DEFAULT_TIMEOUT = 5.0
 _DESCRIPTOR_DIRECTORIES = (Path("/dev"), Path("/dev/fd"))
 
 LogOperation = Callable[[Log], Awaitable[object]]
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True)
@@ -306,15 +304,15 @@ def open_service(
     return open_with_probes(coordinator, listen)
 
 
-def run_with_coordinator(
+def run_with_coordinator[T](
     coordinator: Coordinator,
-    operation: Callable[[], Awaitable[_T]],
+    operation: Callable[[], Awaitable[T]],
     *,
     tolerate_unreachable: bool = True,
-) -> _T:
+) -> T:
     """Run an operation inside `open_coordinator`, and return its result."""
 
-    async def run() -> _T:
+    async def run() -> T:
         async with open_coordinator(coordinator, tolerate_unreachable=tolerate_unreachable):
             return await operation()
 

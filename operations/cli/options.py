@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, fields
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import typer
 
@@ -87,8 +87,6 @@ LogFormatOption = Annotated[
 _LISTED_AFTER_JSON = ("token", "keep_log", "may_start", "allow_moved")
 """The help lists `--json` before the first of these parameters, or else after a command's own."""
 
-_Command = TypeVar("_Command", bound=Callable[..., int])
-
 
 @dataclass(frozen=True)
 class CommonOptions(ConfigOptions):
@@ -97,9 +95,9 @@ class CommonOptions(ConfigOptions):
     json: bool = False
 
 
-def command(
+def command[Command: Callable[..., int]](
     group: typer.Typer, name: str | None = None, *, default_level: LogLevel = "warning"
-) -> Callable[[_Command], _Command]:
+) -> Callable[[Command], Command]:
     """Add a function to `group` as a command, with the options that commands share.
 
     Its parameter `options`, a `ConfigOptions` or `CommonOptions`, becomes one option per field.
@@ -107,7 +105,7 @@ def command(
     Without `--log-level`, the level is `default_level`, or debug if `-v` was given.
     """
 
-    def register(function: _Command) -> _Command:
+    def register(function: Command) -> Command:
         own = inspect.signature(function, eval_str=True).parameters
 
         @functools.wraps(function)

@@ -20,7 +20,7 @@ import time
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from contextlib import AsyncExitStack
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 import anyio  # like httpx, a transport must not be bound to one event loop
 
@@ -35,24 +35,21 @@ class ClosableConnection(Protocol):
     async def aclose(self) -> None: ...
 
 
-_Connection = TypeVar("_Connection", bound=ClosableConnection)
-
-
-class HTTPConnectionPool(Generic[_Connection]):
+class HTTPConnectionPool[Connection: ClosableConnection]:
     """FIFO pool of up to `MAX_CONNECTIONS` connections, each of which serves one origin."""
 
-    def __init__(self, create: Callable[[], _Connection], keepalive: float) -> None:
+    def __init__(self, create: Callable[[], Connection], keepalive: float) -> None:
         self._create = create
         self._keepalive = keepalive
         self.slots_in_use = 0
         """The number of admitted requests. Others wait only while it is at the limit."""
         self._waiters: OrderedDict[anyio.Event, None] = OrderedDict()
-        self._origins: dict[_Connection, Hashable] = {}
+        self._origins: dict[Connection, Hashable] = {}
         """The origin of each connection, whether idle or in use."""
-        self._idle: dict[_Connection, float] = {}
+        self._idle: dict[Connection, float] = {}
         """The expiry time of each idle connection, earliest first."""
 
-    async def acquire(self, origin: Hashable, timeout: float | None) -> _Connection:
+    async def acquire(self, origin: Hashable, timeout: float | None) -> Connection:
         """Return a connection, which the caller must pass to either `release` or `discard`.
 
         Raises:
@@ -73,7 +70,7 @@ class HTTPConnectionPool(Generic[_Connection]):
         self._origins[connection] = origin
         return connection
 
-    async def release(self, connection: _Connection) -> None:
+    async def release(self, connection: Connection) -> None:
         """Keep a connection for reuse, and close the expired and surplus ones."""
         now = time.monotonic()
         if connection in self._origins:  # unless `aclose` has closed it
@@ -85,7 +82,7 @@ class HTTPConnectionPool(Generic[_Connection]):
                 break
             await self._close(oldest)
 
-    async def discard(self, connection: _Connection) -> None:
+    async def discard(self, connection: Connection) -> None:
         """Close a connection whose request failed or was cancelled."""
         try:
             await self._close(connection)
@@ -100,7 +97,7 @@ class HTTPConnectionPool(Generic[_Connection]):
             self._origins.clear()
             self._idle.clear()
 
-    async def _close(self, connection: _Connection) -> None:
+    async def _close(self, connection: Connection) -> None:
         self._origins.pop(connection, None)
         self._idle.pop(connection, None)
         await connection.aclose()  # starts closing the socket before it can be cancelled

@@ -17,7 +17,6 @@ import sys
 import time
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -63,9 +62,6 @@ from .messages import (
     find_lost_lock,
     parse_fences,
 )
-
-_K = TypeVar("_K")
-_V = TypeVar("_V")
 
 Headers = list[tuple[str, str]]
 
@@ -351,14 +347,14 @@ class CallRejected(Exception):
         self.status = status
 
 
-class ExpiringMap(Generic[_K, _V]):
+class ExpiringMap[K, V]:
     """Keeps entries for at least `seconds`. Correctness must not depend on an expired entry."""
 
     def __init__(self, seconds: float) -> None:
         self._seconds = seconds
-        self._entries: dict[_K, tuple[float, _V]] = {}
+        self._entries: dict[K, tuple[float, V]] = {}
 
-    def put(self, key: _K, value: _V) -> None:
+    def put(self, key: K, value: V) -> None:
         now = time.monotonic()
         while self._entries:
             oldest = next(iter(self._entries))
@@ -368,7 +364,7 @@ class ExpiringMap(Generic[_K, _V]):
         self._entries.pop(key, None)  # keep the dict ordered by insertion time
         self._entries[key] = now, value
 
-    def get(self, key: _K) -> _V | None:
+    def get(self, key: K) -> V | None:
         entry = self._entries.get(key)
         return None if entry is None else entry[1]
 

@@ -14,7 +14,6 @@ import hashlib
 import hmac
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TypeVar
 from urllib.parse import quote, unquote
 
 import msgspec
@@ -159,8 +158,6 @@ class SecondPhaseResponse(msgspec.Struct, frozen=True):
     carried: bool = False
 
 
-_Message = TypeVar("_Message", CallMessage, VotesMessage, SecondPhaseRequest, SecondPhaseResponse)
-
 _WIRE_KINDS: dict[type, str] = {
     CallMessage: "Call",
     VotesMessage: "Answer",
@@ -190,7 +187,9 @@ class MessageSigner:
         text = f"{VERSION}.{_WIRE_KINDS[type(message)]}.{payload}"
         return f"{text}.{_compute_signature(self._keys[0], text)}"
 
-    def verify(self, text: str, kind: type[_Message]) -> _Message:
+    def verify[Message: (CallMessage, VotesMessage, SecondPhaseRequest, SecondPhaseResponse)](
+        self, text: str, kind: type[Message]
+    ) -> Message:
         """Verify and decode a message of type `kind`. Raises `InvalidMessage` with the reason."""
         parts = text.split(".")
         if len(parts) != 4 or not text.isascii():

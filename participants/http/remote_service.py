@@ -354,7 +354,7 @@ class RemoteService:
                 result = await self._post(
                     SecondPhaseRequest(self._log, self._id, given_up=(call.call,))
                 )
-        except (TransactionError, TimeoutError):
+        except TransactionError, TimeoutError:
             return None
         self._header_arrives = self._header_arrives or result.carried
         return result

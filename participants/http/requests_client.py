@@ -61,7 +61,7 @@ class TransactionAdapter(BaseAdapter):
             except (requests.ConnectionError, requests.Timeout) as error:
                 try:
                     retries = retries.increment(request.method, request.url, error=_cause(error))
-                except (HTTPError, OSError):
+                except HTTPError, OSError:
                     raise error from None
                 retries.sleep()
                 if not self._caller.was_sent(error):

@@ -7,7 +7,7 @@ import traceback
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from http import HTTPStatus
 from http.client import responses
-from typing import Any, TypeVar
+from typing import Any
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
@@ -33,8 +33,6 @@ from .messages import (
     SECOND_PHASE_PATH,
     VOTES_HEADER,
 )
-
-_T = TypeVar("_T")
 
 StartResponse = Callable[..., Any]
 Application = Callable[[dict[str, Any], StartResponse], Iterable[bytes]]
@@ -88,7 +86,7 @@ class WSGITransactionMiddleware:
         environ[_CALL] = self._handler.mark_forwarded(header)
         return self._run_in_transaction(transaction, call, environ, start_response)
 
-    def _admit(self, check: Coroutine[Any, Any, _T]) -> _T:
+    def _admit[T](self, check: Coroutine[Any, Any, T]) -> T:
         """Run a check that precedes the application. The first one opens the coordinator."""
         try:
             return self._runner.run(check)

@@ -33,7 +33,7 @@ def quote_long_decimals(data: bytes, value_type: object) -> bytes:
     try:
         document = json.loads(data.decode(), parse_float=msgspec.Raw, parse_constant=msgspec.Raw)
         return msgspec.json.encode(_quote(document, [((), value_type)]))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return data  # the type's own decoder explains the error
 
 
@@ -96,7 +96,7 @@ def _rate_fit(node: Any, cls: type) -> int:
 def _has_path(node: Any, path: Path) -> bool:
     try:
         reduce(getitem, path, node)
-    except (LookupError, TypeError):
+    except LookupError, TypeError:
         return False
     return True
 

@@ -113,7 +113,7 @@ class _ConsumerService(Coroutine[Any, Any, None]):
     async def __aexit__(self, *exception: Any) -> None:
         await self._block.__aexit__(*exception)
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         return self._coroutine.__await__()
 
     def send(self, value: Any) -> Any:

@@ -12,11 +12,10 @@ import re
 import secrets
 from collections.abc import AsyncIterator, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 
 from syncpoint.coordinator.errors import TransactionError
 
-_T = TypeVar("_T")
 Row = Sequence[Any] | None
 
 DECLARE_GUARD = (
@@ -54,12 +53,12 @@ class LocalConnection(Protocol):
         """Send statements in one message; return True if the last one, a query, found a row."""
 
 
-def run_blocking(coroutine: Coroutine[Any, Any, _T]) -> _T:
+def run_blocking[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run, in the calling thread, a coroutine that awaits only a synchronous `LocalConnection`."""
     try:
         coroutine.send(None)
     except StopIteration as end:
-        return cast(_T, end.value)
+        return cast(T, end.value)
     raise AssertionError("a synchronous connection has suspended")
 
 

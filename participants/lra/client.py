@@ -17,7 +17,6 @@ import threading
 import time
 from collections.abc import AsyncGenerator, Generator, Mapping, Sequence
 from functools import cache
-from typing import TypeVar
 
 import httpx
 import msgspec
@@ -47,8 +46,7 @@ _RETRYABLE_STATUSES = (502, 503, 504)
 _ID = re.compile(r"(?P<base>https?://\S+)/(?!(?:recovery|start)$)(?P<uid>\w[\w.~-]*)", re.ASCII)
 _DAEMON_UID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 _DAEMON_RECOVERY_URL = re.compile(rf"(?P<base>.+)/recovery/(?P<uid>{_DAEMON_UID.pattern})/\d+")
-_T = TypeVar("_T")
-RequestSteps = Generator[httpx.Request, httpx.Response, _T]
+type RequestSteps[T] = Generator[httpx.Request, httpx.Response, T]
 
 
 class LRAClient:
@@ -168,24 +166,24 @@ class LRAClient:
             headers["Authorization"] = f"Bearer {token}"
         return httpx.Request(method, f"{base}/{path}", params=params, headers=headers)
 
-    async def run(self, steps: RequestSteps[_T], delays: Sequence[float] = RETRY_DELAYS) -> _T:
+    async def run[T](self, steps: RequestSteps[T], delays: Sequence[float] = RETRY_DELAYS) -> T:
         """Send the requests of `steps` on the running event loop, retrying after each delay."""
         try:
             request = next(steps)
             while True:
                 request = steps.send(await self._send(request, delays))
         except StopIteration as end:
-            result: _T = end.value
+            result: T = end.value
             return result
 
-    def run_blocking(self, steps: RequestSteps[_T], delays: Sequence[float] = RETRY_DELAYS) -> _T:
+    def run_blocking[T](self, steps: RequestSteps[T], delays: Sequence[float] = RETRY_DELAYS) -> T:
         """Send the requests of `steps` in the calling thread, retrying after each delay."""
         try:
             request = next(steps)
             while True:
                 request = steps.send(self._send_blocking(request, delays))
         except StopIteration as end:
-            result: _T = end.value
+            result: T = end.value
             return result
 
     async def _send(self, request: httpx.Request, delays: Sequence[float]) -> httpx.Response:

@@ -9,7 +9,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from hashlib import sha256
-from typing import TypeVar
 
 import pymysql
 from pymysql.constants import ER
@@ -25,7 +24,6 @@ from .schema import CREATE_TABLES, SCHEMA_FIX
 from .sql import OVERRIDE_DEFAULTS, XA_RECOVER, quote_name
 from .url import MySQLURL
 
-_T = TypeVar("_T")
 CONTROL_SESSIONS = 4
 """The sessions for recovery, KILL and lock waits, since branches may hold all others."""
 STARTUP_IDLE_SECONDS = 8.0
@@ -150,7 +148,7 @@ class MySQLDatabase:
         """Return the name of a session on this server; see `BranchActivity.session`."""
         return f"{session_id}@{self._server}"
 
-    async def run(self, use: Callable[[ServerSession], Awaitable[_T]]) -> _T:
+    async def run[T](self, use: Callable[[ServerSession], Awaitable[T]]) -> T:
         """Call `use` with a control session, and again with another if that one is dead."""
         session, result = await self._control.acquire(use)
         self._control.release(session)

@@ -7,14 +7,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
 from contextvars import Context
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from syncpoint.adapter import _Connector
 
 from .drivers import BlockingServerSession, ServerSession
 from .errors import DatabaseUnavailable, ReadOnlyServer
 
-_T = TypeVar("_T")
 IDLE_SECONDS = 60.0
 
 
@@ -42,9 +41,9 @@ class SessionPool:
         self._timer: asyncio.TimerHandle | None = None
         self._is_closed = False
 
-    async def acquire(
-        self, first_use: Callable[[ServerSession], Awaitable[_T]], *, blocking: bool = False
-    ) -> tuple[ServerSession, _T]:
+    async def acquire[T](
+        self, first_use: Callable[[ServerSession], Awaitable[T]], *, blocking: bool = False
+    ) -> tuple[ServerSession, T]:
         """Wait for a session, and return it with the result of `first_use`.
 
         An idle session may be dead or on a demoted server. `first_use` is then repeated on another.

@@ -9,7 +9,7 @@ import socket
 import ssl
 from collections.abc import Awaitable, Callable, Mapping
 from functools import cached_property, partial
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import parse_qsl, unquote
 
 import aiomysql
@@ -24,7 +24,6 @@ from .errors import is_connection_lost
 from .tls import create_context, require_tls
 
 SCHEMES = ("mysql", "mariadb", "mysql2")
-_Connection = TypeVar("_Connection", bound=Any)
 
 _URL = re.compile(
     rf"(?i:{'|'.join(SCHEMES)})(?:\+\w+)?://"
@@ -102,7 +101,9 @@ class MySQLURL:
         """Open a connection. `arguments` are for `aiomysql.connect`."""
         return await self.log_in(partial(self._connect, **arguments))
 
-    async def log_in(self, connect: Callable[[], Awaitable[_Connection]]) -> _Connection:
+    async def log_in[Connection: Any](
+        self, connect: Callable[[], Awaitable[Connection]]
+    ) -> Connection:
         """Call `connect`, and again if it is refused and the application has another password."""
         tried = self.options.get("password")
         try:

@@ -6,25 +6,23 @@ Adapters call this module, which does not import SQLAlchemy. `sqlalchemy.savepoi
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from .interface import SQLDatabase
-
-_T = TypeVar("_T")
 
 SQLALCHEMY_SCOPE = "sqlalchemy scope"
 """The key in `adapter_state` of a transaction's `Scope`, while it has SQLAlchemy objects."""
 
 
-def lend_connection(transaction: Any, database: SQLDatabase, connection: _T) -> _T:
+def lend_connection[T](transaction: Any, database: SQLDatabase, connection: T) -> T:
     """Return a branch's connection, once the surrounding blocks have sent their savepoints."""
     send_savepoints(transaction, database)
     return connection
 
 
-async def lend_async_connection(
-    transaction: Any, database: SQLDatabase, acquire: Callable[[], Awaitable[_T]]
-) -> _T:
+async def lend_async_connection[T](
+    transaction: Any, database: SQLDatabase, acquire: Callable[[], Awaitable[T]]
+) -> T:
     """Like `lend_connection`, for the result of `acquire` in an asynchronous transaction."""
     connection = await acquire()
     if sending := send_savepoints(transaction, database):

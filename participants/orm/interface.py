@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from functools import cache
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, NoReturn, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, NoReturn, Protocol
 
 from syncpoint.adapter import ConfigurationError, Participant, Transaction, TransactionError
 from syncpoint.coordinator.errors import usage_error
@@ -31,7 +31,6 @@ from ..sql_scanner import CONTROLS, Effect, may_write, scan
 if TYPE_CHECKING:
     from .django.connections import DjangoAlias
 
-_T = TypeVar("_T")
 
 Statement = tuple[str, Any]
 """SQL and its parameters, as they are passed to a DBAPI cursor."""
@@ -219,9 +218,9 @@ class ORMReader(ABC):
     def note_error(self, error: BaseException) -> None:  # noqa: B027
         """Record the driver's exception for a statement, if it can end a transaction unnoticed."""
 
-    def create_handle(
-        self, method: str, acquire: Callable[[], Coroutine[Any, Any, _T]]
-    ) -> EnlistmentHandle[_T]:
+    def create_handle[T](
+        self, method: str, acquire: Callable[[], Coroutine[Any, Any, T]]
+    ) -> EnlistmentHandle[T]:
         """Create the result of an asynchronous `connection()` or `session()`."""
         return EnlistmentHandle(method, acquire, AwaitTracker())
 
@@ -309,7 +308,7 @@ def reject_omitted(is_used: Callable[[Any], object]) -> None:
         )
 
 
-def call_outside_snapshot(function: Callable[[], _T]) -> _T:
+def call_outside_snapshot[T](function: Callable[[], T]) -> T:
     """Call a function that opens a reader's connection, which must not be led to that reader."""
     token = snapshot_block.set(SnapshotBlock({}, blocking=False, is_open=False))
     try:
@@ -318,7 +317,7 @@ def call_outside_snapshot(function: Callable[[], _T]) -> _T:
         snapshot_block.reset(token)
 
 
-def run_coroutine(transaction: Transaction, coroutine: Coroutine[Any, Any, _T]) -> _T:
+def run_coroutine[T](transaction: Transaction, coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine on the transaction's loop, from its thread or SQLAlchemy's greenlet."""
     if transaction.blocking:
         return transaction.run(coroutine)
@@ -326,7 +325,7 @@ def run_coroutine(transaction: Transaction, coroutine: Coroutine[Any, Any, _T]) 
 
 
 @cache
-def load_await() -> Callable[[Coroutine[Any, Any, _T]], _T]:
+def load_await[T]() -> Callable[[Coroutine[Any, Any, T]], T]:
     from sqlalchemy import util
 
     return getattr(util, "await_", None) or util.await_only  # renamed in SQLAlchemy 2.1
@@ -445,5 +444,5 @@ def find_bound_names(statement: str, rows: Iterable[Any]) -> Iterator[object]:
         for key in keys:
             try:
                 yield row[key]
-            except (LookupError, TypeError):
+            except LookupError, TypeError:
                 yield None

@@ -150,7 +150,7 @@ class PostgreSQLBarriers:
         try:
             async with asyncio.timeout(CHECK_TIMEOUT), open_read_only(self._factory) as reader:
                 rows = await reader.fetch(barrier_table.FIND, dict[str, str])
-        except (psycopg.Error, DatabaseUnavailable, ConfigurationError, TimeoutError):
+        except psycopg.Error, DatabaseUnavailable, ConfigurationError, TimeoutError:
             return None
         if rows:
             return Finding("barriers", Level.OK, f"table {TABLE} exists, for saga steps")

@@ -168,7 +168,7 @@ class PostgresFences:
                         return True
                     if has_found:  # a commit in progress has had time to end
                         await self._execute(fence_table.former_sessions_sql(freed, terminate=True))
-            except (TransactionError, TimeoutError):
+            except TransactionError, TimeoutError:
                 # An outage must not delay the locks that have never used this database. A session
                 # that this role may not terminate ends by its own idle timeout.
                 if not has_found:

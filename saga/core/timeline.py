@@ -323,7 +323,7 @@ def _to_failing_operation(step: StepLine, operation: str, work: Work) -> Failing
 def _format_time(at_ms: int) -> str:
     try:
         return f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"
-    except (OverflowError, ValueError):  # centuries from now
+    except OverflowError, ValueError:  # centuries from now
         return "the end of time"
 
 

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Sequence
-from typing import Any, TypeVar, get_args
+from typing import Any, get_args
 
 import msgspec
 
@@ -51,7 +51,6 @@ MAX_START_VERSION = 3
 MAX_ENTRY_VERSION = 2
 """The highest format of a stored entry. Both formats have the same layout."""
 
-_T = TypeVar("_T")
 _CHECKSUM_BYTES = 4
 
 
@@ -229,9 +228,9 @@ class JournalUnreadable(ValueError):
     """A journal is damaged, or a newer version of Syncpoint wrote it."""
 
 
-def unframe(
-    data: bytes, decoder: msgspec.msgpack.Decoder[_T], location: str, newest: int = FORMAT_VERSION
-) -> _T:
+def unframe[T](
+    data: bytes, decoder: msgspec.msgpack.Decoder[T], location: str, newest: int = FORMAT_VERSION
+) -> T:
     """Verify and decode the output of `frame`. Raises `ValueError` if it is damaged or too new."""
     if is_encoded(data):
         raise PayloadCodecError(f"{location} {NOT_DECODED}")

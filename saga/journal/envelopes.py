@@ -20,7 +20,6 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import aclosing, suppress
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -58,8 +57,6 @@ from ..core.model import (
 )
 from ..replay.context_variables import without_values
 from . import codec
-
-_T = TypeVar("_T")
 
 STARTS_PER_DECODE = 100
 """The start records that a scan passes to the payload codec before other tasks may run."""
@@ -255,9 +252,9 @@ def without_payload_codec(journal: Journal) -> Journal:
     return journal._journal if isinstance(journal, EncodedJournal) else journal
 
 
-async def write_plain_if_possible(
-    journal: Journal, write: Callable[[Journal], Awaitable[_T]]
-) -> _T:
+async def write_plain_if_possible[T](
+    journal: Journal, write: Callable[[Journal], Awaitable[T]]
+) -> T:
     """Write a sender's data without the payload codec, unless it meets encoded data.
 
     The sender may be another service that lacks this process's codec.
@@ -317,7 +314,7 @@ class EncodedJournal:
         """Search the stored form of the journals, and decode the start records found."""
         return tuple(map(self._decode_run, await self._journal.search_sagas(search, limit)))
 
-    async def scan_starts(self, search: RunSearch) -> AsyncGenerator[list[ScannedStart], None]:
+    async def scan_starts(self, search: RunSearch) -> AsyncGenerator[list[ScannedStart]]:
         async with aclosing(self._journal.scan_starts(search)) as batches:
             async for starts in batches:
                 for first in range(0, len(starts), STARTS_PER_DECODE):

@@ -46,7 +46,7 @@ class _ExportTrailer(msgspec.Struct, tag="end"):
     sagas: int
 
 
-async def read_log(log_url: str) -> AsyncGenerator[StoredJournal, None]:
+async def read_log(log_url: str) -> AsyncGenerator[StoredJournal]:
     """Yield the unfinished sagas of an existing log, as stored, without LRAs."""
     require_log_file(log_url)
     async with open_only_log(log_url) as (log, _):
@@ -99,7 +99,7 @@ async def write_export(journals: AsyncIterable[StoredJournal], path: Path) -> in
     return count
 
 
-async def read_export(path: Path) -> AsyncGenerator[StoredJournal, None]:
+async def read_export(path: Path) -> AsyncGenerator[StoredJournal]:
     """Yield the journals of an export.
 
     Raises:

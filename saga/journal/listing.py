@@ -14,7 +14,7 @@ from contextlib import aclosing
 from datetime import UTC, date, datetime, timedelta
 from functools import partial
 from itertools import compress
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 from msgspec.msgpack import encode
@@ -282,7 +282,6 @@ def parse_cursor(after: str | None) -> RunId | None:
 
 # The query.
 
-_Summary = TypeVar("_Summary", bound=FilterableSummary)
 
 MIN_BATCH_SIZE = 51
 MAX_BATCH_SIZE = 500
@@ -342,14 +341,14 @@ def plan_search(selection: SagaSelection, failure_tags: Sequence[bytes] = ()) ->
     return search if selection.after is None else search.after(id_to_number(selection.after))
 
 
-async def iter_matching_sagas(
+async def iter_matching_sagas[Summary: FilterableSummary](
     journal: Journal,
     selection: SagaSelection,
-    summarize: Callable[[SagaRun], Awaitable[_Summary]],
+    summarize: Callable[[SagaRun], Awaitable[Summary]],
     coverage: SearchCoverage,
     *,
     failure_tags: Sequence[bytes] = (),
-) -> AsyncGenerator[tuple[SagaRun, _Summary], None]:
+) -> AsyncGenerator[tuple[SagaRun, Summary]]:
     """Yield the selected runs with their summaries, reading the log on demand.
 
     `failure_tags` are those of other events after which `summarize` may report a saga as failing.
@@ -395,7 +394,7 @@ async def _iter_text_candidates(
     search: RunSearch,
     text: TextSearch,
     coverage: SearchCoverage,
-) -> AsyncGenerator[SagaRun | None, None]:
+) -> AsyncGenerator[SagaRun | None]:
     """Like `_iter_candidates`, for only the runs that may contain a text."""
     # The log finds a rare state faster. It would also match an error's name in masked values.
     if selection.state and not selection.failure.error:
@@ -417,7 +416,7 @@ async def _iter_text_candidates(
 
 async def _iter_candidates(
     journal: Journal, selection: SagaSelection, search: RunSearch
-) -> AsyncGenerator[SagaRun | None, None]:
+) -> AsyncGenerator[SagaRun | None]:
     """Yield the runs of a search, and None before each further request and at the end."""
     searches = [search]
     size = MIN_BATCH_SIZE

@@ -116,7 +116,7 @@ async def _describe(
             activity = classify_activity(run, timeline, now_ms(), alive)
     except LogUnavailable:
         raise
-    except (ValueError, TransactionError):
+    except ValueError, TransactionError:
         state = UNKNOWN_STATE
     start = run.start
     return Relative(

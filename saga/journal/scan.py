@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from functools import cache
 from itertools import dropwhile
-from typing import Generic, TypeVar
 
 from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.journal import Journal, SagaRun
@@ -20,10 +19,8 @@ from syncpoint.coordinator.members.base import Heartbeat
 from ..core.service import ServiceIdentity
 from .store import BACKLOG_DUE_TIMES, get_service, get_service_name, iter_due_pages
 
-_Function = TypeVar("_Function")
 
-
-class ScanListing(Generic[_Function]):
+class ScanListing[Function]:
     """Lists all runs without a due time, and the first page of the overdue ones.
 
     That page normally has runs of any function, so that a scan can report one that was renamed.
@@ -34,8 +31,8 @@ class ScanListing(Generic[_Function]):
     def __init__(
         self,
         journal: Journal,
-        functions: Mapping[str, _Function],
-        explain_foreign: Callable[[ServiceIdentity, _Function], str],
+        functions: Mapping[str, Function],
+        explain_foreign: Callable[[ServiceIdentity, Function], str],
     ) -> None:
         self._journal = journal
         self._functions = functions

@@ -275,5 +275,5 @@ def _agrees(given: Any, typed: Any) -> bool:
     if isinstance(given, dict) and isinstance(typed, dict):
         return all(key in typed and _agrees(value, typed[key]) for key, value in given.items())
     if isinstance(given, list) and isinstance(typed, list):
-        return len(given) == len(typed) and all(map(_agrees, given, typed))
+        return len(given) == len(typed) and all(map(_agrees, given, typed, strict=True))
     return bool(given == typed)

@@ -260,7 +260,7 @@ async def catch_up(journal: Journal, run: SagaRun, state: SagaJournalState) -> N
     """
     try:
         state.apply_entries(await read_entries(journal, run.start.run, state.entries))
-    except (ValueError, ProtocolError):
+    except ValueError, ProtocolError:
         if (last := await read_termination(journal, run)) is None:
             raise
         state.apply_entries([last])

@@ -7,7 +7,6 @@ Unused fields at the end of an event are omitted. A step with a `key` has its ar
 from __future__ import annotations
 
 from functools import cache
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import astuple, replace
@@ -23,8 +22,6 @@ from ..core.model import (
 
 _MOVED_ARGUMENTS = b'"needs Syncpoint 0.5.0"'
 _MOVED_CHILD_ARGUMENTS = b'{"needs_syncpoint_0_5_0":true}'
-
-_StructT = TypeVar("_StructT", bound=msgspec.Struct)
 
 
 def to_stored_event(event: JournalEvent) -> JournalEvent | tuple[object, ...]:
@@ -45,7 +42,9 @@ def to_stored_event(event: JournalEvent) -> JournalEvent | tuple[object, ...]:
     return replace(event, kind=kind, arguments=placeholder, moved_arguments=event.arguments)
 
 
-def omit_defaults_after(struct: _StructT, field: str) -> _StructT | tuple[object, ...]:
+def omit_defaults_after[StructT: msgspec.Struct](
+    struct: StructT, field: str
+) -> StructT | tuple[object, ...]:
     """Return the stored array up to `field` if all later fields have their defaults, or `struct`.
 
     msgspec's `omit_defaults` ignores arrays.

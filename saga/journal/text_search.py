@@ -70,7 +70,7 @@ class TextSearch:
 
     async def iter_candidates(
         self, journal: Journal, search: RunSearch, coverage: SearchCoverage
-    ) -> AsyncGenerator[list[int], None]:
+    ) -> AsyncGenerator[list[int]]:
         """Yield the runs that may match, in order and in batches that are not empty."""
         if self._ids_only:
             journal = without_payload_codec(journal)
@@ -103,7 +103,7 @@ class TextSearch:
                 entries = await store.read_entries(journal, start.run)
             timeline = read_timeline(entries)
             mask_timeline(timeline, entries, arguments)
-        except (ValueError, ProtocolError):  # the arguments of an unreadable saga are not shown
+        except ValueError, ProtocolError:  # the arguments of an unreadable saga are not shown
             return False
         return self._is_in(timeline.arguments)
 
@@ -120,7 +120,7 @@ class TextSearch:
                 continue
             try:
                 arguments[start.run] = _read_arguments(start.body)
-            except (ValueError, RecursionError):
+            except ValueError, RecursionError:
                 continue
         if self._is_in(*arguments.values()):
             runs.update(run for run, value in arguments.items() if self._is_in(value))
@@ -184,7 +184,7 @@ class SearchCoverage(msgspec.Struct):
 
 async def _iter_batches(
     journal: Journal, search: RunSearch, coverage: SearchCoverage
-) -> AsyncGenerator[list[ScannedStart], None]:
+) -> AsyncGenerator[list[ScannedStart]]:
     """Yield batches of a fixed size. Those of a log depend on the lengths of secrets."""
     batch: list[ScannedStart] = []
     count = 0

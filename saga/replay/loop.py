@@ -24,7 +24,7 @@ from contextlib import suppress
 from contextvars import Context, copy_context
 from functools import cache
 from types import CoroutineType
-from typing import Any, NoReturn, TypeAlias, TypeVar, TypeVarTuple, Unpack
+from typing import Any, NoReturn
 
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.runtime import asyncio_compat
@@ -61,9 +61,7 @@ def _is_ordered(argument: object) -> bool:
     return isinstance(argument, list | tuple)
 
 
-_T = TypeVar("_T")
-_Ts = TypeVarTuple("_Ts")
-_TaskBody: TypeAlias = Generator[Any, None, _T] | Coroutine[Any, Any, _T]
+type _TaskBody[T] = Generator[Any, None, T] | Coroutine[Any, Any, T]
 
 MAX_CALLBACKS = 1_000_000
 """After this many callbacks in one activation, seconds of CPU time, it counts as a busy loop."""
@@ -227,30 +225,30 @@ class DeterministicLoop(asyncio_compat.TimerAwareLoop):
         self.has_read_clock = True
         return self.clock_ms / 1000
 
-    def call_soon(
+    def call_soon[*Ts](
         self,
-        callback: Callable[[Unpack[_Ts]], object],
-        *args: *_Ts,
+        callback: Callable[[*Ts], object],
+        *args: *Ts,
         context: Context | None = None,
     ) -> asyncio.Handle:
         handle = asyncio.Handle(callback, args, self, context)
         self._ready.append(handle)
         return handle
 
-    def call_later(
+    def call_later[*Ts](
         self,
         delay: float,
-        callback: Callable[[Unpack[_Ts]], object],
-        *args: *_Ts,
+        callback: Callable[[*Ts], object],
+        *args: *Ts,
         context: Context | None = None,
     ) -> asyncio.TimerHandle:
         return self._start_timer(self.time() + delay, delay, callback, args, context)
 
-    def call_at(
+    def call_at[*Ts](
         self,
         when: float,
-        callback: Callable[[Unpack[_Ts]], object],
-        *args: *_Ts,
+        callback: Callable[[*Ts], object],
+        *args: *Ts,
         context: Context | None = None,
     ) -> asyncio.TimerHandle:
         return self._start_timer(when, when - self.time(), callback, args, context)
@@ -282,9 +280,9 @@ class DeterministicLoop(asyncio_compat.TimerAwareLoop):
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
 
-    def create_task(
-        self, coro: _TaskBody[_T], *, name: str | None = None, **options: Any
-    ) -> asyncio.Task[_T]:
+    def create_task[T](
+        self, coro: _TaskBody[T], *, name: str | None = None, **options: Any
+    ) -> asyncio.Task[T]:
         existing = self._precreated.pop(id(coro), None)
         if existing is not None:
             return existing
@@ -296,12 +294,12 @@ class DeterministicLoop(asyncio_compat.TimerAwareLoop):
         }
         return self._precreated.pop(id(coro))
 
-    def _create_task(
-        self, coroutine: _TaskBody[_T], name: str | None, options: dict[str, Any]
-    ) -> _DeterministicTask[_T]:
+    def _create_task[T](
+        self, coroutine: _TaskBody[T], name: str | None, options: dict[str, Any]
+    ) -> _DeterministicTask[T]:
         self._task_count += 1
         number = self._seed + self._task_count
-        task: _DeterministicTask[_T] = _DeterministicTask(
+        task: _DeterministicTask[T] = _DeterministicTask(
             coroutine, number, loop=self, name=name, **options
         )
         if (creator := self._task_due_for_cancellation()) is not None:
@@ -361,7 +359,7 @@ class _DurableTimer(asyncio.TimerHandle):
     id: StepId
 
 
-class _DeterministicTask(asyncio.Task[_T]):
+class _DeterministicTask[T](asyncio.Task[T]):
     """A task whose position in a set is the same at every replay.
 
     `asyncio.wait` and `TaskGroup` iterate over sets of tasks, and the default hash is a memory
@@ -453,7 +451,7 @@ class _DeterministicTask(asyncio.Task[_T]):
             self.late_tasks.pop().cancel()
 
 
-_OuterLoop: TypeAlias = tuple[asyncio.AbstractEventLoop | None, asyncio.Task[Any] | None]
+type _OuterLoop = tuple[asyncio.AbstractEventLoop | None, asyncio.Task[Any] | None]
 
 
 def _enter_loop(loop: DeterministicLoop) -> _OuterLoop:

@@ -21,7 +21,7 @@ from contextlib import suppress
 from contextvars import copy_context
 from hashlib import blake2b
 from random import Random
-from typing import Any, NamedTuple, NoReturn, TypeVar
+from typing import Any, NamedTuple, NoReturn
 
 from syncpoint.coordinator.errors import (
     ConfigurationError,
@@ -80,8 +80,6 @@ from . import io_detection
 from .context_variables import ContextVariables, SagaContext
 from .loop import DeterministicLoop
 from .responses import RecordedStep, ResponseDecoder
-
-_T = TypeVar("_T")
 
 MAX_REFUSALS = 1000
 """Calls in one activation that raise immediately. Catching more would block the process."""
@@ -495,10 +493,10 @@ class SyncFunctionThread:
                 response = _CallResult(None, error)
             self._responses.put(response)
 
-    def wait(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
+    def wait[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Await a coroutine on the loop and return its result. Called in the function's thread."""
         self._requests.put(coroutine)
-        response: _T = self._responses.get().result()
+        response: T = self._responses.get().result()
         return response
 
     def _call(self) -> None:

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import sys
-from typing import Any, TypeVar
+from typing import Any
 
 from .class_names import derive_class, has_base, qualify
-
-_E = TypeVar("_E", bound=BaseException)
 
 _PSYCOPG2_ERROR = "psycopg2:Error"
 _PSYCOPG2_ATTRIBUTES = ("pgcode", "pgerror", "cursor", "diag")
@@ -39,7 +37,7 @@ def list_read_only_names(cls: type) -> tuple[str, ...]:
     return _PSYCOPG2_ATTRIBUTES if has_base(cls, _PSYCOPG2_ERROR) else ()
 
 
-def get_writable_class(cls: type[_E]) -> type[_E]:
+def get_writable_class[E: BaseException](cls: type[E]) -> type[E]:
     """Return the class, or a subclass of the same name if it has read-only attributes."""
     if list_read_only_names(cls) and cls not in _writable_classes:
         _writable_classes[cls] = derive_class([cls], dict.fromkeys(list_read_only_names(cls)))

@@ -49,7 +49,7 @@ def encode_event(name: str, value: object) -> bytes:
     """
     try:
         return _encode_by_class(name, value)
-    except (ConfigurationError, TransactionError):
+    except ConfigurationError, TransactionError:
         if records.field_names(type(value)) is not None:
             raise
         # The class of a collection says nothing of its items, as in a list of dataclasses.
@@ -146,7 +146,7 @@ class EventType:
                 pass
             except UnknownToThisCode:
                 raise
-            except (ValueError, TypeError):
+            except ValueError, TypeError:
                 pass
         return self.codec.validate(as_json)
 

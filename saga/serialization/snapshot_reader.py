@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
 from types import MemberDescriptorType
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -31,9 +31,6 @@ from .snapshots import (
     TextSnapshot,
 )
 from .unrecorded import UnrecordedValue, UseReporter, create_placeholder_class
-
-_T = TypeVar("_T")
-_E = TypeVar("_E", bound=BaseException)
 
 
 class ErrorPartReader(msgspec.Struct, frozen=True):
@@ -72,14 +69,14 @@ class ErrorPartReader(msgspec.Struct, frozen=True):
             text, path, self.report, is_printable=self.is_printable, stored=snapshot
         )
 
-    def build_error(
+    def build_error[E: BaseException](
         self,
-        cls: type[_E],
+        cls: type[E],
         read_args: Callable[[ErrorPartReader], list[Any]],
         read_attributes: Callable[[ErrorPartReader], dict[str, Any]],
         *,
         is_earlier: bool = False,
-    ) -> _E:
+    ) -> E:
         """Create an exception without `__init__`, which may take other arguments than `args`.
 
         With `is_earlier`, fail where the earlier release that recorded it did.
@@ -154,7 +151,7 @@ class ErrorPartReader(msgspec.Struct, frozen=True):
     ) -> str:
         try:
             string = str.__new__(self._find_class(name, str), value)
-        except (LookupError, TypeError):  # the class is missing, or is written in C
+        except LookupError, TypeError:  # the class is missing, or is written in C
             if attributes:
                 raise
             return value
@@ -168,7 +165,7 @@ class ErrorPartReader(msgspec.Struct, frozen=True):
             raise outcome
         return outcome
 
-    def _find_class(self, name: str, base: type[_T]) -> type[_T]:
+    def _find_class[T](self, name: str, base: type[T]) -> type[T]:
         short_name = get_short_name(name)
         similar = [c for c in self.annotated if c.__name__ == short_name and issubclass(c, base)]
         found = similar[0] if len(similar) == 1 else find_class(name, [base])

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from typing import TypeAlias
 from uuid import UUID
 
 import msgspec
@@ -109,7 +108,7 @@ class ObjectSnapshot(_Node, tag="object"):
     ignores_case: bool
 
 
-Snapshot: TypeAlias = (
+type Snapshot = (
     bool
     | int
     | float

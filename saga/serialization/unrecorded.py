@@ -9,14 +9,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from typing import Any, NoReturn, TypeAlias, TypeVar
+from typing import Any, NoReturn
 
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.runtime.frames import iter_frames
 
-_T = TypeVar("_T")
-
-UseReporter: TypeAlias = Callable[[str], None]
+type UseReporter = Callable[[str], None]
 """Receives the reason for which a saga has to be parked."""
 
 _LOGGING_FUNCTIONS = (
@@ -124,7 +122,7 @@ class UnrecordedValue:
         path = self._path + suffix
         return UnrecordedValue(f"<{path}>", path, self._report)
 
-    def _answer_logger(self, answer: _T) -> _T:
+    def _answer_logger[T](self, answer: T) -> T:
         if not _is_logging():
             self._reject()
         return answer

@@ -69,7 +69,7 @@ def encode_schema(kind: Any) -> bytes:
         schema = _pydantic_schema(kind) or msgspec.json.schema(kind, schema_hook=lambda _: {})
         _allow_combined_flags(schema, kind)
         encoded_schema = msgspec.json.encode(schema)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return b""
     return encoded_schema if len(encoded_schema) <= MAX_SCHEMA_BYTES else b""
 
@@ -88,7 +88,7 @@ def _pydantic_schema(kind: Any) -> dict[str, Any] | None:
         return None
     try:
         schema = plain.pydantic_adapter(kind).json_schema(schema_generator=_schema_generator())
-    except (TypeError, RuntimeError):  # pydantic does not support one of the classes
+    except TypeError, RuntimeError:  # pydantic does not support one of the classes
         return None
     tag = name_class(kind) if isinstance(kind, type) else None
     return {**schema, _LAX: True, **({_CLASS: tag} if isinstance(tag, str) else {})}
@@ -103,7 +103,7 @@ def _schema_generator() -> Any:
         def function_before_schema(self, schema: Any) -> Any:
             try:
                 return {AFTER_VALIDATOR: self.generate_inner(schema["schema"])}
-            except (TypeError, RuntimeError):  # the validator returns a type without a schema
+            except TypeError, RuntimeError:  # the validator returns a type without a schema
                 return {}
 
         def function_plain_schema(self, _schema: Any) -> Any:

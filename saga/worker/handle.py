@@ -16,7 +16,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, nullcontext, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from syncpoint.coordinator.errors import (
     CompensationFailed,
@@ -71,8 +71,6 @@ LOCAL_POLL_INTERVAL = 0.5
 HANDOVER_TIMEOUT = 60.0
 """Seconds that a caller waits for another process to continue a saga that this one cannot."""
 
-_T = TypeVar("_T")
-
 
 def _is_in_step() -> bool:
     step = current_step()
@@ -85,7 +83,7 @@ def _can_share_poll() -> bool:
     return step is not None and not step.has_returned and step.timeout.seconds is None
 
 
-async def _read_when_available(runtime: SagaRuntime, read: Callable[[], Awaitable[_T]]) -> _T:
+async def _read_when_available[T](runtime: SagaRuntime, read: Callable[[], Awaitable[T]]) -> T:
     """Repeat a read until the log responds or the coordinator closes."""
     backoff = Backoff(INITIAL_POLL_INTERVAL, MAX_POLL_INTERVAL)
     engine = runtime.engine()

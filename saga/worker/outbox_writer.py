@@ -146,7 +146,7 @@ class OutboxWriter:
             return NO_SAGA
         except PayloadCodecError:
             return UNDECODED
-        except (ValueError, ProtocolError):
+        except ValueError, ProtocolError:
             return UNREADABLE
         except LogUnavailable as error:
             if not any(isinstance(each, SagaUndecided) for each in (error, error.__cause__)):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 SCAN_CONCURRENCY = 16
 MAX_BATCH = 200
@@ -15,12 +15,10 @@ MAX_POLL_DELAY = 30.0
 EVENT_POLL_INTERVAL = 0.3
 """Seconds between polls for events that were sent to the sagas running here."""
 
-_T = TypeVar("_T")
 
-
-async def run_in_batches(
-    check: Callable[[_T], Coroutine[Any, Any, None]],
-    runs: Sequence[_T],
+async def run_in_batches[T](
+    check: Callable[[T], Coroutine[Any, Any, None]],
+    runs: Sequence[T],
     size: int = SCAN_CONCURRENCY,
 ) -> None:
     """Check sagas in concurrent batches, which a loaded log serves as fast as a single read."""

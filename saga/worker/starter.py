@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Coroutine, Mapping
 from datetime import datetime, timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -40,8 +40,6 @@ from .outbox_calls import OutboxCalls
 from .runtime import SagaRuntime
 from .steps import step_context
 from .steps.step_context import StepContext, current_step
-
-T = TypeVar("T")
 
 
 class SagaStarter:
@@ -324,7 +322,7 @@ class SagaStarter:
         transaction.contents.name_in_starts(envelopes.name_commit)
         return envelopes.decode_start(payloads, encoded)
 
-    def wait(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def wait[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the coordinator's event loop, and return its result.
 
         Raises:

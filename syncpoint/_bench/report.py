@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
-from typing import TypeVar
 
 import msgspec
 from rich import box
@@ -280,8 +279,7 @@ def _targets_to_json(targets: Sequence[PerformanceTarget], machine: str) -> dict
     return {**row, "bars": msgspec.to_builtins(targets), "machine": machine}
 
 
-_Row = TypeVar("_Row")
-_Columns = dict[str, Callable[[_Row], str]]
+type _Columns[Row] = dict[str, Callable[[Row], str]]
 """The heading of each column, and the function that formats its cell."""
 
 _TIMINGS: _Columns[BenchResult] = {
@@ -291,7 +289,7 @@ _TIMINGS: _Columns[BenchResult] = {
 }
 
 
-def _create_table(title: str, rows: Sequence[_Row], columns: _Columns[_Row]) -> Table:
+def _create_table[Row](title: str, rows: Sequence[Row], columns: _Columns[Row]) -> Table:
     table = Table(
         title=title, title_justify="left", box=box.SIMPLE, padding=0, collapse_padding=True
     )

@@ -54,7 +54,7 @@ def run_scenario(reporter: DemoReporter, scenario: Callable[[], None]) -> int:
     """Run a scenario and return 0, or print its failure and return 1."""
     try:
         scenario()
-    except (ConfigurationError, BrokenPipeError):
+    except ConfigurationError, BrokenPipeError:
         raise
     except (
         UnexpectedResult,

@@ -20,23 +20,15 @@ from syncpoint.participants.orm.django.connections import DjangoAlias
 from .runners import watch_for_runners
 
 if TYPE_CHECKING:
-    from typing_extensions import TypeVar
-
     from syncpoint.mysql import MySQL
     from syncpoint.postgres import PostgreSQL
 
-    # Unlike a plain union, this lets the annotation of a variable select one of the classes.
-    # mypy infers it only within a union, hence the `Any` in the return type.
-    PostgreSQLOrMySQL = TypeVar(
-        "PostgreSQLOrMySQL", bound=PostgreSQL | MySQL, default=PostgreSQL | MySQL
-    )
-else:
-    PostgreSQLOrMySQL = Any  # for `typing.get_type_hints`
 
-
-def participant(
+# Unlike a plain union, the type parameter lets the annotation of a variable select one of the
+# classes. mypy infers it only within a union, hence the `Any` in the return type.
+def participant[Database: PostgreSQL | MySQL = PostgreSQL | MySQL](
     alias: str = "default", *, name: str | None = None, **options: Any
-) -> PostgreSQLOrMySQL | Any:
+) -> Database | Any:
     """Create the participant for an alias in `DATABASES`, on PostgreSQL or MySQL.
 
     In a synchronous transaction, Django's connection joins at its first use, and
@@ -58,7 +50,7 @@ def participant(
     """
     url = read_alias_url(alias)
     adapter = find_adapter(url)
-    database: PostgreSQLOrMySQL = adapter(alias if name is None else name, url, **options)
+    database: Database = adapter(alias if name is None else name, url, **options)
     database._django = DjangoAlias(database, alias, partial(read_alias_url, alias))
     watch_for_runners()
     return database

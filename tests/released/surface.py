@@ -68,7 +68,7 @@ def resolve(paths: Iterable[str]) -> dict[str, Any]:
         module, _, name = path.partition(":")
         try:
             objects[path] = getattr(importlib.import_module(module), name)
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             continue
     return objects
 
@@ -129,7 +129,7 @@ def parameters(function: Any) -> str:
     """Return the signature without annotations, with `...` for each default that is not plain."""
     try:
         signature = inspect.signature(function)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return "(*args, **kwargs)"
     stripped = [
         parameter.replace(

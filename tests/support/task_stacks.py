@@ -51,7 +51,7 @@ def pytest_timeout_set_timer(
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
+def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
     """Stop repeating the timeout when the phase ends, so that it cannot interrupt the report."""
     try:
         return (yield)
@@ -64,7 +64,7 @@ pytest_runtest_setup = pytest_runtest_call
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, None, None]:
+def pytest_runtest_teardown(item: pytest.Item) -> Generator[None]:
     """Restart the timer, which pytest-timeout cancels when a test fails."""
     if _SETTINGS in item.stash and signal.getsignal(signal.SIGALRM) is signal.SIG_DFL:
         item.ihook.pytest_timeout_set_timer(item=item, settings=item.stash[_SETTINGS])

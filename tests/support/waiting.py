@@ -55,6 +55,6 @@ def _next_interval(interval: float) -> float:
 def _describe(condition: Callable[[], Any], result: object, timeout: float) -> str:
     try:
         source = inspect.getsource(condition).strip()
-    except (OSError, TypeError):
+    except OSError, TypeError:
         source = repr(condition)
     return f"still {result!r} after {timeout:g} s: {source}"

@@ -17,7 +17,7 @@ import time
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -37,7 +37,6 @@ from .wait_graph import Deadlock, Wait, Waiter, WaitReport, find_deadlocks
 
 logger = logging.getLogger("syncpoint.engine")
 
-_T = TypeVar("_T")
 
 MAX_POLL_SECONDS = 0.25
 """The interval between queries grows to this as the newest wait gets older."""
@@ -152,9 +151,9 @@ class DeadlockDetector:
 
         await run_background_job("deadlock-detection", check, wait)
 
-    async def _ask(
-        self, source: str, request: Callable[[], Awaitable[_T]], timeout: float | None = None
-    ) -> _T | None:
+    async def _ask[T](
+        self, source: str, request: Callable[[], Awaitable[T]], timeout: float | None = None
+    ) -> T | None:
         """Return the result of a request, or None if it fails or `source` has failed recently."""
         if self._now() < self._paused_until.get(source, 0.0):
             return None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TypeVar
 
 from ...model import (
     Branch,
@@ -16,8 +15,6 @@ from ...participant import (
     ask_last_resource,
 )
 from ..driver import DriverContext
-
-_T = TypeVar("_T")
 
 
 class UnlistedParticipant:
@@ -48,7 +45,7 @@ class UnlistedParticipant:
     async def ask(self, branch: Branch, *, commit: bool) -> Verdict:
         return await self._request(lambda target: ask_last_resource(target, branch, commit=commit))
 
-    async def _request(self, send: Callable[[Participant], Awaitable[_T]]) -> _T:
+    async def _request[T](self, send: Callable[[Participant], Awaitable[T]]) -> T:
         clock = asyncio.get_running_loop().time
         if self._deadline is None:
             self._deadline = clock() + self._timeout

@@ -83,7 +83,7 @@ async def count_voters(etcd: EtcdStore, members: Sequence[EtcdMemberStatus]) -> 
         return listed
     try:
         return await etcd.count_voters()
-    except (ConfigurationError, LogUnavailable):
+    except ConfigurationError, LogUnavailable:
         return listed
 
 

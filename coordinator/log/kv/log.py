@@ -28,7 +28,7 @@ from collections.abc import (
 )
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from ...config import Settings
 from ...errors import ConfigurationError, LogFull, LogUnavailable
@@ -87,8 +87,6 @@ from .proposals import JournalQueue, ProposalQueue
 from .search import collect, iter_candidates, scan_starts
 from .store import KeyRange, Keyspace, LogStore, parse_horizon, raise_as_unavailable
 from .tombstones import PurgeBacklog
-
-_T = TypeVar("_T")
 
 
 @timed
@@ -468,7 +466,7 @@ class KeyValueLog(ABC):
         store = self._require_open()
         return await collect(store, iter_candidates(store, search), search, limit)
 
-    def scan_starts(self, search: RunSearch) -> AsyncGenerator[list[ScannedStart], None]:
+    def scan_starts(self, search: RunSearch) -> AsyncGenerator[list[ScannedStart]]:
         return scan_starts(self._require_open(), search)
 
     async def set_due_time(self, run: RunId, entries: int, due_ms: int) -> bool:
@@ -548,7 +546,7 @@ class KeyValueLog(ABC):
             )
         return self._store
 
-    async def _run_write(self, operation: Coroutine[Any, Any, _T]) -> _T:
+    async def _run_write[T](self, operation: Coroutine[Any, Any, T]) -> T:
         """Run a write to completion even if its caller is cancelled. `close` waits for it."""
         task = asyncio.get_running_loop().create_task(operation)
         self._write_tasks.add(task)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 import msgspec
 
@@ -30,7 +29,6 @@ from . import records
 from .store import KeyRange, LogStore, has_value, is_absent, is_unchanged, parse_horizon
 
 JsonValueType = type[RegisteredResource] | type[Incident] | type[OperatorDecision]
-_T = TypeVar("_T", bound=RegisteredResource | Incident | OperatorDecision)
 
 
 # Participants.
@@ -165,7 +163,9 @@ async def operator_decisions(store: LogStore) -> Sequence[OperatorDecision]:
 # JSON helpers.
 
 
-async def _read_all(store: LogStore, key_range: KeyRange, kind: type[_T]) -> tuple[_T, ...]:
+async def _read_all[T: RegisteredResource | Incident | OperatorDecision](
+    store: LogStore, key_range: KeyRange, kind: type[T]
+) -> tuple[T, ...]:
     """Return the decodable values in a key range, in creation order."""
     ordered = sorted(await _read_pairs(store, key_range), key=lambda pair: pair.created)
     values = (_try_decode(store, pair, kind) for pair in ordered)
@@ -196,14 +196,16 @@ def _key(key_range: KeyRange, name: str) -> bytes:
         raise ProtocolError(f"the log cannot store the name {name!r}: {error}") from error
 
 
-def _encode(value: _T) -> bytes:
+def _encode[T: RegisteredResource | Incident | OperatorDecision](value: T) -> bytes:
     try:
         return msgspec.json.encode(value)
     except ValueError as error:
         raise ProtocolError(f"the log cannot store {value!r}: {error}") from error
 
 
-def _try_decode(store: LogStore, pair: KeyValue, kind: type[_T]) -> _T | None:
+def _try_decode[T: RegisteredResource | Incident | OperatorDecision](
+    store: LogStore, pair: KeyValue, kind: type[T]
+) -> T | None:
     """Decode a value, or log a warning and return None if it is invalid."""
     try:
         return decode_json(pair, kind)
@@ -220,7 +222,9 @@ def is_readable(pair: KeyValue, kind: JsonValueType) -> bool:
     return False
 
 
-def decode_json(pair: KeyValue, kind: type[_T]) -> _T:
+def decode_json[T: RegisteredResource | Incident | OperatorDecision](
+    pair: KeyValue, kind: type[T]
+) -> T:
     """Decode a value. Raises `ConfigurationError` that names the key and the fix."""
     try:
         return msgspec.json.decode(pair.value, type=kind)

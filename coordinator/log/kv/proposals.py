@@ -15,7 +15,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Collection, Coroutine, Sequence
 from itertools import chain
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from ...errors import LogFull, LogUnavailable, ProtocolError
 from ...model import CarriedEntry, TransactionId
@@ -185,9 +185,6 @@ class PendingWrite:
         self.duplicates: list[PendingWrite] = []
 
 
-_Job = TypeVar("_Job", PendingProposal, PendingWrite)
-
-
 async def explain_rejection(
     store: LogStore, encoded: EncodedProposal, tried: bytes | None = None
 ) -> ProposalResult | None:
@@ -228,26 +225,26 @@ async def explain_rejection(
     return None
 
 
-class _WriteQueue(ABC, Generic[_Job]):
+class _WriteQueue[Job: (PendingProposal, PendingWrite)](ABC):
     """A queue of conditional writes, and the tasks that send it in batches."""
 
     def __init__(self, store: LogStore) -> None:
         self._store = store
-        self._queue: deque[_Job] = deque()
+        self._queue: deque[Job] = deque()
         self._batches_in_flight = 0
         self._delay = CommitDelay()
-        self._tasks: dict[asyncio.Task[None], list[_Job]] = {}
+        self._tasks: dict[asyncio.Task[None], list[Job]] = {}
         """The running tasks, and the jobs that each has taken from the queue."""
 
     @abstractmethod
-    def _write(self, jobs: list[_Job]) -> Awaitable[Sequence[KVTransactionResult]]:
+    def _write(self, jobs: list[Job]) -> Awaitable[Sequence[KVTransactionResult]]:
         """Send one request, without retries."""
 
     @abstractmethod
-    def _on_written(self, job: _Job, *, succeeded: bool) -> None:
+    def _on_written(self, job: Job, *, succeeded: bool) -> None:
         """Handle the outcome of a job's conditions."""
 
-    def _enqueue(self, job: _Job) -> None:
+    def _enqueue(self, job: Job) -> None:
         self._queue.append(job)
         self._start_batch()
 
@@ -267,7 +264,7 @@ class _WriteQueue(ABC, Generic[_Job]):
     def _start_batch(self) -> None:
         if self._can_send(in_flight=self._batches_in_flight):
             self._batches_in_flight += 1
-            jobs: list[_Job] = []
+            jobs: list[Job] = []
             self._start(self._send_batches(jobs), jobs)
 
     def _can_send(self, *, in_flight: int) -> bool:
@@ -278,12 +275,12 @@ class _WriteQueue(ABC, Generic[_Job]):
             )
         return bool(self._queue)
 
-    def _start(self, work: Coroutine[None, None, None], jobs: list[_Job]) -> None:
+    def _start(self, work: Coroutine[None, None, None], jobs: list[Job]) -> None:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks[task] = jobs
         task.add_done_callback(self._tasks.pop)
 
-    async def _send_batches(self, jobs: list[_Job]) -> None:
+    async def _send_batches(self, jobs: list[Job]) -> None:
         """Send batches while jobs are queued, and keep the current one in `jobs`."""
         backoff = Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
         try:
@@ -315,7 +312,7 @@ class _WriteQueue(ABC, Generic[_Job]):
         finally:
             self._batches_in_flight -= 1
 
-    async def _write_separately(self, job: _Job) -> None:
+    async def _write_separately(self, job: Job) -> None:
         """Retry one job of a batch that met a lock, so that it delays no other job."""
         error: Exception = LogUnavailable("timed out waiting for a lock in the decision log")
 
@@ -343,10 +340,10 @@ class _WriteQueue(ABC, Generic[_Job]):
             return
         self._on_written(job, succeeded=is_recorded)
 
-    def _take_batch(self) -> list[_Job]:
+    def _take_batch(self) -> list[Job]:
         """Dequeue the next jobs that fit in one request, which may write each key only once."""
-        jobs: dict[object, _Job] = {}
-        deferred: list[_Job] = []
+        jobs: dict[object, Job] = {}
+        deferred: list[Job] = []
         taken: set[object] = set()
         limits = self._store.limits
         size = 0
@@ -375,7 +372,7 @@ class _WriteQueue(ABC, Generic[_Job]):
         self._delay.siblings = 0 if self._queue else len(jobs) - 1
         return list(jobs.values())
 
-    def _retry_or_fail(self, jobs: list[_Job], error: Exception) -> None:
+    def _retry_or_fail(self, jobs: list[Job], error: Exception) -> None:
         """Requeue jobs after a transient error, and fail those that cannot be retried in time."""
         waiting = [waiter for job in jobs for waiter in chain([job], job.duplicates)]
         for job in waiting:

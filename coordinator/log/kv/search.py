@@ -40,7 +40,7 @@ _MILLISECOND = 1 << 80
 
 
 async def collect(
-    store: LogStore, candidates: AsyncGenerator[list[bytes], None], search: RunSearch, limit: int
+    store: LogStore, candidates: AsyncGenerator[list[bytes]], search: RunSearch, limit: int
 ) -> list[SagaRun]:
     """Read candidates, whose journals are known to match, until `limit` of them match in all."""
     found: list[SagaRun] = []
@@ -83,7 +83,7 @@ class _RangeReader:
         return page
 
 
-async def iter_candidates(store: LogStore, search: RunSearch) -> AsyncGenerator[list[bytes], None]:
+async def iter_candidates(store: LogStore, search: RunSearch) -> AsyncGenerator[list[bytes]]:
     """Yield, in order, the packed ids of the runs that may match and whose journals do."""
     patterns = search.in_last_entry or search.in_any_entry
     reader = _RangeReader(store, patterns)
@@ -95,9 +95,7 @@ async def iter_candidates(store: LogStore, search: RunSearch) -> AsyncGenerator[
                 yield await _filter_journals(store, search, runs[first : first + RUNS_PER_BATCH])
 
 
-async def scan_starts(
-    store: LogStore, search: RunSearch
-) -> AsyncGenerator[list[ScannedStart], None]:
+async def scan_starts(store: LogStore, search: RunSearch) -> AsyncGenerator[list[ScannedStart]]:
     """Implement `Journal.scan_starts`."""
     is_active = search.ended is False
     source = store.layout.active_runs if is_active else store.layout.runs
@@ -120,7 +118,7 @@ def to_scanned_starts(runs: Iterable[tuple[bytes, RunValue]]) -> list[ScannedSta
 
 async def _iter_starts(
     store: LogStore, search: RunSearch
-) -> AsyncGenerator[tuple[list[bytes], bool], None]:
+) -> AsyncGenerator[tuple[list[bytes], bool]]:
     """Yield the runs whose start records may match, in batches.
 
     Each comes with True if it has a large share of all runs between its first and its last.
@@ -163,7 +161,7 @@ def _start_patterns(search: RunSearch) -> tuple[bytes, ...]:
 
 async def _iter_windows(
     store: LogStore, keys: KeyRange, search: RunSearch, containing: tuple[bytes, ...]
-) -> AsyncGenerator[tuple[Sequence[KeyValue], int, RunSearch], None]:
+) -> AsyncGenerator[tuple[Sequence[KeyValue], int, RunSearch]]:
     """Yield the keys of each window in order, their number, and the search for the rest.
 
     With `containing`, keys whose values do not match may be omitted. Without it, values are empty.

@@ -33,7 +33,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 from ...errors import ConfigurationError, LogUnavailable
 from ...model import Claim, LogId, TransactionId, Verdict
@@ -256,8 +256,6 @@ def parse_claim_holder(claim: KeyValue) -> TransactionId:
 
 logger = logging.getLogger("syncpoint.log")
 
-_Result = TypeVar("_Result")
-
 
 async def read_snapshot(client: KeyValueStore, *gets: Get) -> tuple[GetResult, ...]:
     """Perform several reads on one snapshot, without an open log."""
@@ -383,7 +381,7 @@ class LogStore:
             emit(logger, logging.WARNING, "passed-over", message, key=name, reason=reason)
 
 
-async def raise_as_unavailable(request: Awaitable[_Result]) -> _Result:
+async def raise_as_unavailable[Result](request: Awaitable[Result]) -> Result:
     """Await a request, converting `ConfigurationError` to `LogUnavailable`.
 
     Users of an open log treat all failures alike.

@@ -186,7 +186,7 @@ class PostgreSQLLog(KeyValueLog):
         candidates = iter_candidates(self._select, table, store.layout, search, max(limit, 1))
         return await collect(store, candidates, search, limit)
 
-    def scan_starts(self, search: RunSearch) -> AsyncGenerator[list[ScannedStart], None]:
+    def scan_starts(self, search: RunSearch) -> AsyncGenerator[list[ScannedStart]]:
         table = f"{self.location.schema}.log"
         return scan_starts(self._select, table, self._require_open().layout, search)
 

@@ -49,7 +49,7 @@ async def iter_candidates(
     limit: int,
     *,
     keys_table: str = "",
-) -> AsyncGenerator[list[bytes], None]:
+) -> AsyncGenerator[list[bytes]]:
     """Yield the packed ids of the matching runs in order, up to `limit` at a time.
 
     `keys_table` is a cheaper source for the bounds of windows. It may also have obsolete keys.
@@ -80,7 +80,7 @@ async def iter_candidates(
 
 async def scan_starts(
     select: Callable[[str], Awaitable[Rows]], table: str, layout: Keyspace, search: RunSearch
-) -> AsyncGenerator[list[ScannedStart], None]:
+) -> AsyncGenerator[list[ScannedStart]]:
     """Implement `Journal.scan_starts`. The server reads a batch ahead of the caller."""
 
     async def read(rest: RunSearch) -> Rows:

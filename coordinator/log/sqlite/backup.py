@@ -267,7 +267,7 @@ def _close(connection: apsw.Connection, path: Path) -> None:
     try:
         with hold_file_lock(path):
             connection.close()
-    except (LogUnavailable, apsw.Error):
+    except LogUnavailable, apsw.Error:
         close_without_checkpoint(connection)
 
 
@@ -377,7 +377,7 @@ def _checkpoint_replaced_log(path: Path) -> _ReplacedLog:
         is_self_contained = mode == "delete"
         try:
             summary = read_summary(connection, path)
-        except (apsw.Error, ConfigurationError):  # damaged, or of a later version
+        except apsw.Error, ConfigurationError:  # damaged, or of a later version
             return _ReplacedLog(is_self_contained=is_self_contained)
         return _ReplacedLog(summary.log, summary.newest_ms, is_self_contained, summary.first_id)
     except (apsw.BusyError, apsw.LockedError) as error:

@@ -111,7 +111,7 @@ def _read_mount(path: Path) -> Mount:
             mounts = os.fsdecode(listed.stdout)
         else:
             mounts = _MOUNTS.read_text(encoding="utf-8", errors="surrogateescape")
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return Mount()
     return find_mount(os.path.realpath(path), mounts)
 

@@ -28,7 +28,7 @@ from collections.abc import (
 from contextlib import asynccontextmanager, closing
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import apsw
 
@@ -98,8 +98,6 @@ MAX_BATCH_SIZE = 1_000
 SETTLE_POLLS = 4
 POLL_SECONDS = 0.001
 """How long a freeze waits for a batch that began before it."""
-
-_Result = TypeVar("_Result")
 
 
 @timed
@@ -396,7 +394,7 @@ class SQLiteLog:
     ) -> tuple[list[SagaRun], RunSearch | None]:
         return await self._read(lambda store: store.journals.search(search, limit))
 
-    async def scan_starts(self, search: RunSearch) -> AsyncGenerator[list[ScannedStart], None]:
+    async def scan_starts(self, search: RunSearch) -> AsyncGenerator[list[ScannedStart]]:
         while starts := await self._read_starts(search):
             yield starts
             search = search.after(starts[-1].run)
@@ -461,14 +459,14 @@ class SQLiteLog:
             batcher = self._batcher = SQLiteBatcher(batcher.writer)
         return batcher, self._identity
 
-    async def _write(self, operation: Callable[[SQLiteStore], _Result]) -> _Result:
+    async def _write[Result](self, operation: Callable[[SQLiteStore], Result]) -> Result:
         batcher, _ = self._require_open()
-        result: _Result = await batcher.submit(operation, writes=True)
+        result: Result = await batcher.submit(operation, writes=True)
         return result
 
-    async def _read(self, operation: Callable[[SQLiteStore], _Result]) -> _Result:
+    async def _read[Result](self, operation: Callable[[SQLiteStore], Result]) -> Result:
         batcher, _ = self._require_open()
-        result: _Result = await batcher.submit(operation, writes=False)
+        result: Result = await batcher.submit(operation, writes=False)
         return result
 
     def _decode_record(self, row: RecordRow, identity: LogIdentity) -> DecisionRecord:
@@ -546,7 +544,7 @@ class _ObservedLog(SQLiteLog):
         self._batcher, self._identity = log._require_open()
         self._observer = observer
 
-    async def _read(self, operation: Callable[[SQLiteStore], _Result]) -> _Result:
+    async def _read[Result](self, operation: Callable[[SQLiteStore], Result]) -> Result:
         return self._observer.read(operation)
 
 

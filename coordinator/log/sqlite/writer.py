@@ -24,7 +24,6 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 from weakref import WeakSet
 
 import apsw
@@ -50,7 +49,6 @@ from .jobs import (
 from .lock_file import FileLock, MovedFileDetector, require_file_locks
 from .store import SQLiteStore
 
-_Result = TypeVar("_Result")
 logger = logging.getLogger("syncpoint.log")
 
 
@@ -464,7 +462,7 @@ class SQLiteWriter:
             try:
                 lock.acquire(LOCK_TIMEOUT_SECONDS)  # the last connection makes a checkpoint
                 connection.close(True)
-            except (LogUnavailable, apsw.Error):
+            except LogUnavailable, apsw.Error:
                 file.close_without_checkpoint(connection)
         if lock is not None:
             lock.close()
@@ -516,7 +514,7 @@ class Observer:
                 f"the decision log {self._path} did not answer: {error}"
             ) from error
 
-    def read(self, operation: Callable[[SQLiteStore], _Result]) -> _Result:
+    def read[Result](self, operation: Callable[[SQLiteStore], Result]) -> Result:
         """Run an operation in a read transaction."""
         with self._access(), self.connection:
             self._store.begin()

@@ -372,7 +372,7 @@ class BucketReader:
 
     async def _list_buckets(
         self, table: str, low: str, high: str, seconds: float
-    ) -> AsyncGenerator[list[str], None]:
+    ) -> AsyncGenerator[list[str]]:
         """Yield the buckets between two hexadecimal bounds in order, a listing at a time."""
         table_path = f"{self._names.root}{table}/"
         size = BUCKET_DIGITS[table]

@@ -102,7 +102,7 @@ async def read_metrics(
             elif name.startswith(_VERSION):
                 fields["version"] = name.removeprefix(_VERSION).partition('"')[0]
         return EtcdMetrics(clock_offset=date.timestamp() - time.time(), **fields)
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return None
 
 
@@ -117,7 +117,7 @@ async def read_alarm(url: EtcdURL, endpoint: str) -> str:
     try:
         _, body = await _http_get(url, endpoint, "/health?serializable=true", REQUEST_SECONDS)
         reason = str(msgspec.json.decode(body, type=dict[str, str]).get("reason", ""))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
     return reason.removeprefix("ALARM ") if reason.startswith("ALARM ") else ""
 

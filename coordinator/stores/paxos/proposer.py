@@ -16,7 +16,7 @@ becomes the primary.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Generator, Iterable, Sequence
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 
@@ -108,8 +108,7 @@ class RandomDelay(msgspec.Struct, frozen=True):
     """A random delay, so that two proposers do not preempt each other indefinitely."""
 
 
-T = TypeVar("T")
-Plan = Generator[Broadcast | RandomDelay, Any, T]
+type Plan[T] = Generator[Broadcast | RandomDelay, Any, T]
 
 
 class BallotView(msgspec.Struct, eq=False):

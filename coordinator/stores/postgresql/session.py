@@ -412,7 +412,7 @@ class StoreSession:
         self._is_running = True
         try:
             return await self._runner.run(message, seconds)
-        except (TimeoutError, asyncio.CancelledError):
+        except TimeoutError, asyncio.CancelledError:
             self._group.may_linger = True
             self.is_usable = False
             raise
@@ -429,7 +429,7 @@ class StoreSession:
             self._prepared.clear()
         try:
             await self._run(message, _ROLLBACK_SECONDS)
-        except (TimeoutError, psycopg.Error):
+        except TimeoutError, psycopg.Error:
             self.is_usable = False
 
     def _on_notice(self, notice: psycopg.errors.Diagnostic) -> None:

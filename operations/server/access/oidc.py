@@ -10,7 +10,7 @@ import asyncio
 import ssl
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote, urlsplit
 
 import httpx
@@ -30,8 +30,6 @@ from ..errors import HTTPProblem
 from .hosts import is_loopback_host
 from .sessions import PendingLogin, User
 from .tokens import USER_PREFIX, Role
-
-_Body = TypeVar("_Body")
 
 PROVIDER_TIMEOUT = 10.0
 MAX_CLOCK_SKEW = 60
@@ -126,9 +124,9 @@ class OIDCClient:
             auth = quote(id, safe=""), quote(secret, safe="")  # RFC 6749, section 2.3.1
         return await self._request(_Tokens, metadata.token_endpoint, "POST", data=form, auth=auth)
 
-    async def _request(
-        self, kind: type[_Body], url: str, method: str = "GET", **options: Any
-    ) -> _Body:
+    async def _request[Body](
+        self, kind: type[Body], url: str, method: str = "GET", **options: Any
+    ) -> Body:
         _require_tls(url)
         may_use_proxy = not is_loopback_host(urlsplit(url).hostname or "")
         try:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from starlette.requests import Request
@@ -34,7 +34,6 @@ from .schemas import ActionResult, redact
 from .starts import StartSagaRequest
 from .transactions import validate_reason
 
-T = TypeVar("T")
 KEEPALIVE_SECONDS = 15.0
 """Interval between keep-alive comments on an idle event stream."""
 
@@ -179,7 +178,7 @@ def _target(request: Request) -> str:
     return str(request.path_params.get("target", ""))
 
 
-async def _await_unless_failed(
+async def _await_unless_failed[T](
     context: APIContext, awaitable: Awaitable[T], kind: SourceKind | None
 ) -> T:
     """Await a query, but end it with HTTP 503 if it waits while a source of this kind fails."""
@@ -197,7 +196,7 @@ async def _await_unless_failed(
         task.cancel()
 
 
-async def _await_or_503(context: APIContext, awaitable: Awaitable[T]) -> T:
+async def _await_or_503[T](context: APIContext, awaitable: Awaitable[T]) -> T:
     """Await a handler, mapping an unavailable coordinator, log or participant to HTTP 503."""
     try:
         return await awaitable

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum
 from functools import singledispatch
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -469,7 +468,6 @@ class ActionResult(msgspec.Struct, frozen=True, kw_only=True):
 # Redaction
 
 REDACTED = "shown to operators"
-_W = TypeVar("_W", bound=Work)
 _CAUSES_WITHOUT_DATA = AbortCause.RECOVERY, AbortCause.OPERATOR, AbortCause.CLOSING
 
 
@@ -575,7 +573,7 @@ def _redact_step(line: StepLine) -> StepLine:
     )
 
 
-def _redact_work(work: _W) -> _W:
+def _redact_work[W: Work](work: W) -> W:
     groups = [replace(item, error=_strip_message(item.error)) for item in work.failure_groups]
     failures = [replace(item, error=_strip_message(item.error)) for item in work.failures]
     return replace(work, failures=failures, failure_groups=groups, traceback="")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -24,8 +24,6 @@ from ...admin.starts import (
 from ..errors import HTTPProblem
 from .schemas import ActionResult, AvailableAction
 from .transactions import validate_reason
-
-_T = TypeVar("_T")
 
 _STATUSES: dict[type[Exception], int] = {
     ConfigurationError: 400,
@@ -94,7 +92,7 @@ class ScheduleResponse(msgspec.Struct, frozen=True):
     options: list[AvailableAction]
 
 
-async def _or_problem(pending: Awaitable[_T]) -> _T:
+async def _or_problem[T](pending: Awaitable[T]) -> T:
     try:
         return await pending
     except tuple(_STATUSES) as error:

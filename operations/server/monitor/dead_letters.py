@@ -11,7 +11,7 @@ import asyncio
 import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
@@ -37,8 +37,6 @@ REFRESH_WAIT = 0.5
 LATE_RESULT_SECONDS = 2.0
 """How long the result of a slower refresh is current, so that the page's reload gets it."""
 UNUSED_SECONDS = 3600.0
-
-_T = TypeVar("_T")
 
 
 class DeadLetterMonitor:
@@ -126,19 +124,19 @@ class ErrorIndex:
         self._started_at = 0.0
         self._expires_at = 0.0
 
-    async def share(
+    async def share[T](
         self,
         key: Hashable,
-        read: Callable[[], Awaitable[_T]],
-        count_rows: Callable[[_T], int] = lambda result: 0,
-    ) -> _T:
+        read: Callable[[], Awaitable[T]],
+        count_rows: Callable[[T], int] = lambda result: 0,
+    ) -> T:
         """Join the read with this key, or start it. It fails if the database hangs.
 
         A result is used again for a time in proportion to the rows that it has counted.
         """
         key = key, self._actions
 
-        def forget(task: asyncio.Task[_T]) -> None:
+        def forget(task: asyncio.Task[T]) -> None:
             if task.cancelled() or task.exception() or not (rows := count_rows(task.result())):
                 del self._reads[key]
             else:
@@ -147,7 +145,7 @@ class ErrorIndex:
         if key not in self._reads:
             self._reads[key] = asyncio.create_task(limit_read(read))
             self._reads[key].add_done_callback(forget)
-        result: _T = await asyncio.shield(self._reads[key])
+        result: T = await asyncio.shield(self._reads[key])
         return result
 
     def list_tasks(self) -> list[asyncio.Task[Any]]:
@@ -261,7 +259,7 @@ class ErrorIndex:
         self._is_published = True
 
 
-async def limit_read(read: Callable[..., Awaitable[_T]], *arguments: object) -> _T:
+async def limit_read[T](read: Callable[..., Awaitable[T]], *arguments: object) -> T:
     """Return the result of a read, or raise `TransactionError` if the database hangs."""
     try:
         async with asyncio.timeout(READ_TIMEOUT):

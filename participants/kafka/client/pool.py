@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from itertools import chain
-from typing import Any, TypeVar
+from typing import Any
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
 from syncpoint.coordinator.runtime.connecting import CONNECT_SECONDS, Connector
@@ -44,7 +44,6 @@ _CLOSE_TIMEOUT = 1.0
 SESSION_LIFETIME_FRACTION = 0.75
 """Fraction of the broker's SASL session lifetime after which a connection is retired."""
 
-_T = TypeVar("_T")
 
 _SIZE_BYTES = 4
 _CORRELATION_ID_LIMIT = 2**31
@@ -422,7 +421,7 @@ class RequestRetryBudget:
         await asyncio.sleep(min(self._backoff.advance(), max(self.remaining, 0)))
         return self.remaining > 0
 
-    async def run(self, attempt: Callable[[], Awaitable[_T]]) -> _T:
+    async def run[T](self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Repeat `attempt` while it raises `KafkaUnavailable` and time remains."""
         while True:
             try:

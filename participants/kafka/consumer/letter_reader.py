@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 from base64 import b64decode
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from aiokafka.structs import ConsumerRecord
@@ -37,7 +37,6 @@ MAX_HEADERS = 50
 MAX_CACHED_KEYS = 2000
 MAX_CACHED_RECORDS = 20
 
-_T = TypeVar("_T")
 
 _OF_GROUP = "FROM syncpoint_dead_letter WHERE participant = {0} AND group_id = {1}"
 _PAGE = f"(SELECT xmin, * {_OF_GROUP} AND id > {{2}} ORDER BY id LIMIT {{3}}) AS letter"
@@ -147,9 +146,9 @@ class DeadLetterReader:
             for row in rows
         ]
 
-    async def _mask(
-        self, rows: Sequence[_LetterRow], mask: Callable[[ConsumerRecord], _T]
-    ) -> dict[int, _T]:
+    async def _mask[T](
+        self, rows: Sequence[_LetterRow], mask: Callable[[ConsumerRecord], T]
+    ) -> dict[int, T]:
         found = await self._select(RECORD_COLUMNS, _BY_IDS, [row.id for row in rows])
         return await asyncio.to_thread(
             lambda: {row["id"]: mask(decode_record(row)) for row in found}
@@ -289,7 +288,7 @@ def _shorten(masked: str, limit: int) -> str:
     return text.encode(errors="backslashreplace").decode()
 
 
-def _remember(cache: dict[Any, _T], entries: dict[Any, _T], limit: int) -> None:
+def _remember[T](cache: dict[Any, T], entries: dict[Any, T], limit: int) -> None:
     cache.update(entries)
     for oldest in list(cache)[:-limit]:
         del cache[oldest]

@@ -81,7 +81,7 @@ def _parse(text: str) -> Any:
     """Return the JSON object or array in `text`, or else `text`."""
     try:
         parsed = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return text
     return parsed if isinstance(parsed, dict | list) else text
 

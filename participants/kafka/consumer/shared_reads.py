@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable
-from typing import Any, TypeVar
-
-_T = TypeVar("_T")
+from typing import Any
 
 
 class SharedReads:
@@ -20,18 +18,18 @@ class SharedReads:
         self._scheduled: dict[Hashable, asyncio.Task[Any]] = {}
         self._callers: dict[asyncio.Task[Any], int] = {}
 
-    async def read(self, function: Callable[..., Awaitable[_T]], *arguments: Hashable) -> _T:
+    async def read[T](self, function: Callable[..., Awaitable[T]], *arguments: Hashable) -> T:
         """Return the result of `function(*arguments)`, which the caller must not modify."""
         key = function, arguments
 
-        async def begin() -> _T:
+        async def begin() -> T:
             await asyncio.sleep(0)  # with an eager task factory, the task is not yet listed
             del self._scheduled[key]
             return await function(*arguments)
 
         if key not in self._scheduled:
             self._scheduled[key] = asyncio.create_task(begin())
-        task: asyncio.Task[_T] = self._scheduled[key]
+        task: asyncio.Task[T] = self._scheduled[key]
         self._callers[task] = self._callers.get(task, 0) + 1
         try:
             return await asyncio.shield(task)

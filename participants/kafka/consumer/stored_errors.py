@@ -32,5 +32,5 @@ def decode_error(payloads: Payloads, stored: str) -> str:
         return stored
     try:
         return payloads.decode(b64decode(stored.removeprefix(_LABEL))).decode()
-    except (PayloadCodecError, ValueError):
+    except PayloadCodecError, ValueError:
         return UNREADABLE

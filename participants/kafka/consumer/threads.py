@@ -13,14 +13,12 @@ from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import copy_context
 from queue import SimpleQueue
-from typing import TypeVar
 
 from syncpoint.coordinator.errors import TransactionAborted
 from syncpoint.coordinator.runtime.django_connections import close_connections, recycle_connections
 
 THREAD_NAME = "syncpoint handler"
 
-_T = TypeVar("_T")
 _JobQueue = SimpleQueue[Callable[[], None] | None]
 """The jobs of one thread. None ends it."""
 
@@ -31,11 +29,11 @@ class HandlerThreads:
     def __init__(self) -> None:
         self._idle: list[_JobQueue] = []
 
-    async def run(self, call: Callable[[], _T]) -> _T:
+    async def run[T](self, call: Callable[[], T]) -> T:
         """Run a call in a thread. After a cancellation, that thread ends when the call does."""
         loop = asyncio.get_running_loop()
         context = copy_context()
-        result: Future[_T] = Future()
+        result: Future[T] = Future()
         finished = asyncio.Event()
 
         def job() -> None:

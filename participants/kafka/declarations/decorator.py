@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 import inspect
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from aiokafka.structs import ConsumerRecord
 
@@ -27,11 +27,8 @@ from .options import (
     validate_group,
 )
 
-HandlerT = TypeVar("HandlerT", bound=Callable[[Any], object])
-_ValueT_co = TypeVar("_ValueT_co", covariant=True)
 
-
-class ConsumedRecord(Protocol[_ValueT_co]):
+class ConsumedRecord[ValueT](Protocol):
     """The annotation of a handler's argument: `ConsumedRecord[Order]` for `value_type=Order`.
 
     The object is aiokafka's `ConsumerRecord`, whose own annotations mypy does not read.
@@ -53,7 +50,7 @@ class ConsumedRecord(Protocol[_ValueT_co]):
     headers: Sequence[tuple[str, bytes]]
 
     @property
-    def value(self) -> _ValueT_co:
+    def value(self) -> ValueT:
         """The validated value."""
 
 
@@ -66,7 +63,7 @@ class ConsumerDeclaration:
     arguments: dict[str, Any]
 
 
-def create_decorator(
+def create_decorator[HandlerT: Callable[[Any], object]](
     declared: dict[str, ConsumerDeclaration],
     topics: list[str],
     group: str,

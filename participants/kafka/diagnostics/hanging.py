@@ -24,7 +24,7 @@ import asyncio
 import struct
 from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -46,8 +46,7 @@ from ..twophase.transactional_ids import DIRECT_ID_PREFIX
 from .formatting import MAX_NAMES
 from .show import fetch_leader
 
-_Broker = TypeVar("_Broker")
-SendRequest = Callable[[_Broker, KafkaRequest], Coroutine[Any, Any, Any]]
+type SendRequest[Broker] = Callable[[Broker, KafkaRequest], Coroutine[Any, Any, Any]]
 
 _FINISHED_STATES = ("Empty", "CompleteCommit", "CompleteAbort")
 _BATCH_PRODUCER = struct.Struct(">q35xqh")
@@ -79,10 +78,10 @@ class HangingTransaction(msgspec.Struct, frozen=True):
         )
 
 
-async def find_hanging_transactions(
-    send: SendRequest[_Broker],
-    leaders: Mapping[TopicPartition, _Broker],
-    brokers: Collection[_Broker],
+async def find_hanging_transactions[Broker](
+    send: SendRequest[Broker],
+    leaders: Mapping[TopicPartition, Broker],
+    brokers: Collection[Broker],
     prefix: str = "",
 ) -> list[HangingTransaction]:
     """Find the hanging transactions of ids with `prefix`, skipping unauthorized partitions.
@@ -306,11 +305,11 @@ def hanging_findings(hanging: Sequence[HangingTransaction], servers: str) -> Ite
     )
 
 
-async def _blocked_partitions(
-    send: SendRequest[_Broker], leaders: Mapping[TopicPartition, _Broker]
-) -> dict[TopicPartition, _Broker]:
+async def _blocked_partitions[Broker](
+    send: SendRequest[Broker], leaders: Mapping[TopicPartition, Broker]
+) -> dict[TopicPartition, Broker]:
     """Return the partitions whose last stable offset is below the high watermark."""
-    blocked: dict[TopicPartition, _Broker] = {}
+    blocked: dict[TopicPartition, Broker] = {}
     for leader, topics in _group_by_leader(leaders).items():
         ends = []
         for committed in (True, False):
@@ -333,8 +332,8 @@ async def _blocked_partitions(
     return blocked
 
 
-async def _open_transactions(
-    send: SendRequest[_Broker], leaders: Mapping[TopicPartition, _Broker]
+async def _open_transactions[Broker](
+    send: SendRequest[Broker], leaders: Mapping[TopicPartition, Broker]
 ) -> dict[tuple[TopicPartition, ProducerIdAndEpoch, int], int]:
     """Return each open transaction's coordinator epoch, by partition, producer and start offset."""
     pending = [
@@ -351,9 +350,9 @@ async def _open_transactions(
     }
 
 
-async def _describe_ids(
-    send: SendRequest[_Broker],
-    brokers: Collection[_Broker],
+async def _describe_ids[Broker](
+    send: SendRequest[Broker],
+    brokers: Collection[Broker],
     producers: Collection[int],
     prefix: str,
 ) -> dict[int, tuple[str, str, int, int]]:
@@ -369,10 +368,10 @@ async def _describe_ids(
     return described
 
 
-def _group_by_leader(
-    leaders: Mapping[TopicPartition, _Broker],
-) -> dict[_Broker, dict[str, list[int]]]:
-    grouped: dict[_Broker, dict[str, list[int]]] = {}
+def _group_by_leader[Broker](
+    leaders: Mapping[TopicPartition, Broker],
+) -> dict[Broker, dict[str, list[int]]]:
+    grouped: dict[Broker, dict[str, list[int]]] = {}
     for (topic, number), leader in leaders.items():
         grouped.setdefault(leader, {}).setdefault(topic, []).append(number)
     return grouped

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from aiokafka.structs import RecordMetadata
@@ -45,8 +45,6 @@ from .state import (
     PartitionQueue,
     ProducerState,
 )
-
-_T = TypeVar("_T")
 
 MAX_QUEUED_BATCHES = 16
 """Number of queued batches in a partition at which `send` blocks."""
@@ -249,7 +247,7 @@ class BranchProducer:
         self._state.fail(TransactionAborted("the transaction ended before this was written"))
         await self._sender.stop()
 
-    async def _run_send(self, operation: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
+    async def _run_send[T](self, operation: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run one send. Any exception fails the branch, which must not commit without it."""
         if self._sealed:
             raise TransactionError(SEND_AFTER_COMMIT)

@@ -487,7 +487,7 @@ class KafkaBranchCompleter:
                 response = await self._cluster.request(leader, request)
                 ((_, ((_, code, _, producers),)),) = response.topics
                 raise_for_code(code, f"{self._name}: DescribeProducers of {topic}")
-            except (RequestRefused, RequestUnsupported):
+            except RequestRefused, RequestUnsupported:
                 continue
             for producer_id, *_, coordinator_epoch, start in producers:
                 is_own = producer_id == description.producer.producer_id

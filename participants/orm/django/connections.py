@@ -499,9 +499,9 @@ def _swap(connection: Any, state: dict[str, Any]) -> dict[str, Any]:
     """Set attributes of a connection, and return the state that undoes this."""
     attributes = vars(connection)
     # A transaction swaps about 100 attributes for each alias, so these loops run in C.
-    previous = dict(zip(state, map(attributes.get, state, _ALL_UNSET), strict=True))
+    previous = dict(zip(state, map(attributes.get, state, _ALL_UNSET, strict=False), strict=True))
     attributes |= state
-    for name in compress(state, map(is_, state.values(), _ALL_UNSET)):
+    for name in compress(state, map(is_, state.values(), _ALL_UNSET, strict=False)):
         del attributes[name]
     return previous
 

@@ -237,7 +237,7 @@ class SessionCheckpoint:
             is_first_read = not are_lost and connection.dialect not in self.settings.read
             if settings or (statements and is_first_read):  # inherited ones may have been reset
                 self.settings.save(connection, settings, is_used=False)
-        except (ConfigurationError, DBAPIError):  # it has done more than read, or is lost
+        except ConfigurationError, DBAPIError:  # it has done more than read, or is lost
             are_lost = True
         if are_lost:
             history = ORMConnectionState.of(connection).history

@@ -371,7 +371,7 @@ def read_pool_arguments(pool: Pool) -> dict[str, Any]:
 
     try:
         recreate_pool(pool, record)
-    except (AttributeError, TypeError):  # a custom pool that recreates itself in another way
+    except AttributeError, TypeError:  # a custom pool that recreates itself in another way
         return {}
     return arguments
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from sqlalchemy import Connection, Dialect, Engine
 
@@ -18,12 +18,9 @@ class _Candidate(DatabaseHolder, Protocol):
         """Identifies the participant's engine, if it has one."""
 
 
-_C = TypeVar("_C", bound=_Candidate)
-
-
-def find_target(
-    candidates: Sequence[_C], engine: Engine, connection: Connection | None = None
-) -> _C | None:
+def find_target[C: _Candidate](
+    candidates: Sequence[C], engine: Engine, connection: Connection | None = None
+) -> C | None:
     """Return the candidate to whose database the engine leads. Only a connection is queried."""
     candidates = [c for c in candidates if engine.dialect.name in c.database.dialects]
     if owner := next((c for c in candidates if c.dialect is engine.dialect), None):

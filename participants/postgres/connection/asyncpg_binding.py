@@ -35,7 +35,7 @@ def _has_private_names() -> bool:
             and hasattr(module.Protocol, "__weakref__")
             and hasattr(module.PreparedStatementState, "mark_unprepared")
         )
-    except (AttributeError, TypeError, ValueError):
+    except AttributeError, TypeError, ValueError:
         return False
 
 

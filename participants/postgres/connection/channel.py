@@ -14,7 +14,7 @@ from contextvars import Context, copy_context
 from math import inf
 from selectors import EVENT_READ, EVENT_WRITE
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 
 import psycopg
 from psycopg.abc import PQGen
@@ -23,7 +23,6 @@ from psycopg.pq.abc import PGcancelConn, PGconn, PGresult
 
 from syncpoint.coordinator.runtime.scheduling import DeadlineTimer, get_deadline_timer
 
-_T = TypeVar("_T")
 READ: Any = EVENT_READ
 WRITE: Any = EVENT_WRITE
 _SIGNAL_CHECK_MS = 100
@@ -41,7 +40,7 @@ class ExchangeTimeout(psycopg.OperationalError):
     """An exchange with the server did not complete in time."""
 
 
-def run_blocking(exchange: PQGen[_T], socket: int, timeout: float | None = None) -> _T:
+def run_blocking[T](exchange: PQGen[T], socket: int, timeout: float | None = None) -> T:
     """Run an exchange in this thread; raise `ExchangeTimeout` after `timeout` seconds."""
     deadline = None if timeout is None else monotonic() + timeout
     poll = select.poll()
@@ -60,7 +59,7 @@ def run_blocking(exchange: PQGen[_T], socket: int, timeout: float | None = None)
             if deadline is not None and monotonic() >= deadline:
                 raise ExchangeTimeout("no answer in time")
     except StopIteration as stop:
-        result: _T = stop.value
+        result: T = stop.value
         return result
 
 
@@ -149,7 +148,7 @@ class SocketChannel:
         """When the timer calls back. It stays set after an exchange, and so serves many."""
         self._waiters: list[asyncio.Future[None]] = []
 
-    async def run(self, exchange: PQGen[_T], seconds: float | None = None) -> _T:
+    async def run[T](self, exchange: PQGen[T], seconds: float | None = None) -> T:
         """Run a new or partly run exchange to completion, for at most `seconds`.
 
         Raises the exchange's own errors, or `ExchangeTimeout`. After a timeout or cancellation the
@@ -161,7 +160,7 @@ class SocketChannel:
             waiter = loop.create_future()
             self._waiters.append(waiter)
             await waiter
-        future: asyncio.Future[_T] = loop.create_future()
+        future: asyncio.Future[T] = loop.create_future()
 
         def done(value: Any, error: BaseException | None) -> None:
             if future.done():
@@ -176,7 +175,7 @@ class SocketChannel:
         except StopIteration as stop:
             self._detach_if_lost()
             await _yield_if_due(self.pgconn)
-            result: _T = stop.value
+            result: T = stop.value
             return result
         except psycopg.Error:
             self._detach_if_lost()

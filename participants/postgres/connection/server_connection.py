@@ -17,7 +17,7 @@ from functools import partial
 from itertools import repeat
 from operator import attrgetter
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from psycopg import AsyncConnection, BaseConnection, Error, OperationalError, ProgrammingError
@@ -41,8 +41,6 @@ from . import capacity, psycopg_compat
 from .channel import ExchangeTimeout, SocketChannel
 from .reset import ResetStep, SessionResetPlan, baseline_query, start_recording, stop_recording
 from .statement_cache import StatementCache
-
-_T = TypeVar("_T")
 
 RESPONSE_TIMEOUT = 15.0
 _FAILED = frozenset((ExecStatus.FATAL_ERROR, ExecStatus.BAD_RESPONSE))
@@ -205,7 +203,7 @@ class ServerConnection:
         except OperationalError as error:
             raise DatabaseUnavailable(f"the new session failed: {one_line(error)}") from error
 
-    async def run(self, exchange: PQGen[_T]) -> _T:
+    async def run[T](self, exchange: PQGen[T]) -> T:
         """Run a psycopg generator; raise `ExchangeTimeout` if the server does not respond."""
         return await self.channel.run(exchange, RESPONSE_TIMEOUT)
 

@@ -265,7 +265,7 @@ async def _probe_pooler_capacity(factory: ConnectionFactory, maximum: int) -> in
                 stack.callback(reader.close)
                 async with asyncio.timeout(PROBE_BEGIN_TIMEOUT):
                     await reader.begin()
-            except (TimeoutError, psycopg.OperationalError, DatabaseUnavailable):
+            except TimeoutError, psycopg.OperationalError, DatabaseUnavailable:
                 return count
     return maximum
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from psycopg import BaseConnection
@@ -16,8 +16,6 @@ from psycopg import BaseConnection
 from ..connection.factory import ConnectionFactory
 from ..connection.server_connection import ServerConnection
 from ..sql.responses import DatabaseUnavailable, PostgresReply
-
-_T = TypeVar("_T")
 
 
 class QueryFailed(DatabaseUnavailable):
@@ -51,7 +49,7 @@ class ReadOnlySession:
     async def end(self) -> None:
         await self._send("COMMIT")
 
-    async def fetch(self, query: str, row_type: type[_T]) -> list[_T]:
+    async def fetch[T](self, query: str, row_type: type[T]) -> list[T]:
         """Run a SELECT and convert each row to `row_type`; raise `QueryFailed` on error."""
         reply = await self._send(f"SELECT coalesce(json_agg(found), '[]') FROM ({query}) AS found")
         rows = msgspec.json.decode(reply.rows[0][0] or "[]")

@@ -12,7 +12,7 @@ from contextlib import aclosing, asynccontextmanager
 from functools import lru_cache, partial, wraps
 from operator import attrgetter
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
 
 import psycopg
 from psycopg import AsyncConnection, AsyncCursor, AsyncServerCursor, AsyncTransaction
@@ -34,7 +34,6 @@ from .base import (
     fail_savepoint_if_unusable,
 )
 
-_T = TypeVar("_T")
 _TRACKER = "connection.context.handed_out"
 CURSOR_METHODS = (
     *("execute", "executemany", "stream", "copy", "results", "set_result"),
@@ -116,13 +115,13 @@ class ManagedAsyncConnection(BaseManagedConnection[Row], AsyncConnection[Row]):
     transaction's end or deadline.
     """
 
-    async def wait(
+    async def wait[T](
         self,
-        gen: PQGen[_T],
+        gen: PQGen[T],
         interval: float | None = None,
         timeout: float | None = None,
         **_: object,
-    ) -> _T:
+    ) -> T:
         """Run one exchange with the server. All of psycopg's I/O passes through here."""
         arguments = self._begin_exchange(gen)
         try:
@@ -270,7 +269,7 @@ class ManagedAsyncConnection(BaseManagedConnection[Row], AsyncConnection[Row]):
                 await self._session.channel.run(gen)
         except psycopg.errors.QueryCanceled:
             self._record_cancellation()
-        except (Exception, asyncio.CancelledError):
+        except Exception, asyncio.CancelledError:
             self.abandon("a statement was cancelled and did not end in time")
 
 

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import lru_cache
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
 
 import psycopg
 from psycopg import Connection, ServerCursor, Transaction
@@ -35,8 +35,6 @@ from .base import (
     fail_savepoint_if_unusable,
 )
 
-_T = TypeVar("_T")
-
 
 class ManagedSyncConnection(BaseManagedConnection[Row], Connection[Row]):
     """A `psycopg.Connection` whose transaction the coordinator begins and ends.
@@ -54,13 +52,13 @@ class ManagedSyncConnection(BaseManagedConnection[Row], Connection[Row]):
         # shutdown, and the number could then belong to another connection.
         self._socket_fd = os.dup(self.pgconn.socket)
 
-    def wait(
+    def wait[T](
         self,
-        gen: PQGen[_T],
+        gen: PQGen[T],
         interval: float | None = None,
         timeout: float | None = None,
         **_: object,
-    ) -> _T:
+    ) -> T:
         """Run one exchange with the server. All of psycopg's I/O passes through here."""
         arguments = self._begin_exchange(gen)
         try:

@@ -15,7 +15,7 @@ import math
 import threading
 from collections.abc import Collection, Coroutine, Sequence
 from contextlib import closing
-from typing import Any, NoReturn, TypeVar, cast
+from typing import Any, NoReturn, cast
 
 import psycopg
 from psycopg.pq import TransactionStatus
@@ -38,8 +38,6 @@ from ..sql.responses import DatabaseUnavailable, PostgresReply
 from ..twophase.connections import ROLLBACK_TIMEOUT
 from . import inspection
 from .database import PostgresDatabase
-
-_T = TypeVar("_T")
 
 _MODES = "ISOLATION LEVEL REPEATABLE READ, READ ONLY, NOT DEFERRABLE"
 _DECLARE_GUARD = (
@@ -139,7 +137,7 @@ class PostgresReader(ORMReader):
         finally:
             self._manager.reader_pool.release(session)
 
-    def run(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
+    def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the coordinator's loop, as `Transaction.run` does."""
         return run_on_loop(self._manager.loop, coroutine)
 

@@ -291,7 +291,7 @@ def is_connected_to(connection: Any, address: SchemaTarget) -> bool:
             host, port, database = info.host, info.port, info.dbname
         else:  # asyncpg has no public attributes for them
             (host, port), database = connection._addr, connection._params.database
-    except (AttributeError, ValueError):
+    except AttributeError, ValueError:
         return False
     return (f"{host}:{port}", database) == (address.server, address.database)
 

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Coroutine, Sequence
 from math import inf
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 
 from syncpoint.coordinator.engine.wakeups import QUIET_SECONDS
 from syncpoint.coordinator.errors import ConfigurationError, one_line
@@ -28,7 +28,6 @@ from .writer import ConnectionWriter
 
 logger = logging.getLogger("syncpoint.postgres")
 
-_T = TypeVar("_T")
 _UNDEFINED_TABLE = "42P01"
 _INSUFFICIENT_PRIVILEGE = "42501"
 
@@ -74,7 +73,7 @@ class PostgresSagaSender:
         self._stored_at = now
         await self._writer.insert(caller, [build_insert(row, notifies=is_first)])
 
-    def run_blocking(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
+    def run_blocking[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """See `SagaOutboxSender.run_blocking`."""
         return run_blocking(coroutine)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from functools import cache
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, Engine, event, table
@@ -34,7 +34,6 @@ from .uncommitted import track_record
 if TYPE_CHECKING:
     from ...orm.sqlalchemy.enlisted_connection import ConnectionGuard
 
-_T = TypeVar("_T")
 _ASYNCIO = "sqlalchemy.ext.asyncio"
 """Not imported here, because it needs greenlet."""
 _DRIVERS = ("psycopg", "psycopg2", "asyncpg")
@@ -52,7 +51,7 @@ class SQLAlchemyCaller(CallerConnection):
         super().__init__(given() if is_scoped else given, outbox)
         self._target: Session | Connection = self._given
 
-    async def _run(self, function: Callable[..., _T], *arguments: Any) -> _T:
+    async def _run[T](self, function: Callable[..., T], *arguments: Any) -> T:
         return function(*arguments)
 
     async def find_participant(self, transaction: RunningTransaction) -> Any:
@@ -147,12 +146,12 @@ class AsyncSQLAlchemyCaller(SQLAlchemyCaller):
 
     is_async = True
 
-    async def _run(self, function: Callable[..., _T], *arguments: Any) -> _T:
-        def call(target: Session | Connection) -> _T:
+    async def _run[T](self, function: Callable[..., T], *arguments: Any) -> T:
+        def call(target: Session | Connection) -> T:
             self._target = target
             return function(*arguments)
 
-        result: _T = await self._given.run_sync(call)
+        result: T = await self._given.run_sync(call)
         return result
 
 

@@ -20,7 +20,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import TypeVar
 from weakref import ref
 
 from syncpoint.coordinator.errors import ProtocolError, TransactionAborted, TransactionError
@@ -75,8 +74,6 @@ FROM pg_catalog.pg_proc WHERE lower(proname) IN ({}) AND provolatile = 'v'
     AND pg_catalog.pg_current_xact_id_if_assigned() IS NOT NULL"""
 
 VoteCallback = Callable[[Vote | Exception], None]
-_T = TypeVar("_T")
-_Reply = TypeVar("_Reply", bound=PostgresReply | None)
 
 
 class PostgresBranch:
@@ -713,9 +710,9 @@ class PostgresBranch:
     def _leave_role(self, session: AnySession) -> bytes:
         return statements.leave_role(self._connection.login_role, session.server_info)
 
-    async def _execute_as_login_role(
-        self, session: AnySession, execute: Callable[[bytes], Awaitable[_Reply]]
-    ) -> _Reply | PostgresReply:
+    async def _execute_as_login_role[Reply: PostgresReply | None](
+        self, session: AnySession, execute: Callable[[bytes], Awaitable[Reply]]
+    ) -> Reply | PostgresReply:
         """Like `_send_as_login_role`. A message that closes a guard cannot be tried first."""
         role = self._leave_role(session)
         is_cheap = role == self._connection.login_role
@@ -856,8 +853,8 @@ class PostgresBranch:
             session.close()  # the rollback will terminate its backend, so it must not be reused
         self._release_then(session, on_vote, result)
 
-    def _release_then(
-        self, session: ServerConnection, callback: Callable[[_T], None], result: _T
+    def _release_then[T](
+        self, session: ServerConnection, callback: Callable[[T], None], result: T
     ) -> None:
         """Release the session, in a task if it needs a reset, and then deliver `result`."""
         if session.is_clean or not session.is_connected:

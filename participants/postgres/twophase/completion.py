@@ -18,7 +18,6 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial
-from typing import TypeVar
 
 import psycopg
 
@@ -71,7 +70,6 @@ COMPLETION_CONNECTIONS = 4
 MAX_BACKOFF = 2.0
 PIN_TIMEOUT = 10.0
 """Seconds after which a branch that still has no decision releases its pinned connection."""
-_T = TypeVar("_T")
 _hazard = partial(BranchOutcome, BranchOutcomeKind.HEURISTIC_HAZARD)
 _LOST_BATCH = 10_000
 _LOST = (
@@ -305,7 +303,7 @@ class PostgresBranchCompleter:
         try:
             async with asyncio.timeout(timeout):
                 reply = await self.execute(statements.persist_xids(statements.same_server(server)))
-        except (TimeoutError, DatabaseUnavailable, ConfigurationError):
+        except TimeoutError, DatabaseUnavailable, ConfigurationError:
             return False
         return (
             reply.succeeded
@@ -345,12 +343,12 @@ class PostgresBranchCompleter:
         cause = f"xid {token.xid8} proves nothing after a crash, promotion or restore"
         raise _build_unknown_outcome(branch, cause)
 
-    async def query_until_known(
+    async def query_until_known[T](
         self,
         token: PostgresBranchToken,
         xid: Xid,
-        query: Callable[[ServerConnection], Awaitable[_T | None]],
-    ) -> _T:
+        query: Callable[[ServerConnection], Awaitable[T | None]],
+    ) -> T:
         """Retry `query` on the token's server, with backoff, until it returns a value."""
         backoff = Backoff(0.02, MAX_BACKOFF)
         attempt = 0

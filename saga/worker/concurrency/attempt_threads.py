@@ -22,14 +22,12 @@ from contextvars import ContextVar
 from functools import cache, partial
 from importlib import import_module
 from inspect import iscoroutinefunction
-from typing import Any, TypeVar
+from typing import Any
 
 from syncpoint.coordinator.model import RunId
 
 from ...core.model import StepId
 from .thread_pool import StepThread
-
-_T = TypeVar("_T")
 
 BACKGROUND_SECONDS = 600.0
 """How long a failed attempt's job is waited for if nothing has cancelled the call.
@@ -125,7 +123,7 @@ def _get_table(pid: int) -> tuple[dict[RunId, dict[Future[Any], StepId]], thread
     return {}, threading.Lock()
 
 
-def _run_job(job: Future[None], function: Callable[..., _T], *args: object) -> _T | None:
+def _run_job[T](job: Future[None], function: Callable[..., T], *args: object) -> T | None:
     if not job.set_running_or_notify_cancel():
         return None
     try:
@@ -142,7 +140,7 @@ class _RecordingExecutor(Executor):
     def __init__(self, executor: Executor) -> None:
         self._executor = executor
 
-    def submit(self, function: Callable[..., _T], /, *args: Any, **kwargs: Any) -> Future[_T]:
+    def submit[T](self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         self.job = self._executor.submit(function, *args, **kwargs)
         return self.job
 
@@ -187,7 +185,7 @@ def _watch_anyio() -> None:
     try:
         backend = import_module("anyio._backends._asyncio").AsyncIOBackend
         original = backend.run_sync_in_worker_thread
-    except (ImportError, AttributeError):  # before AnyIO 4
+    except ImportError, AttributeError:  # before AnyIO 4
         return
 
     async def run_sync(func: Callable[..., Any], args: tuple[Any, ...], **options: Any) -> Any:

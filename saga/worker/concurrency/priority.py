@@ -13,7 +13,6 @@ import asyncio
 from bisect import bisect_left, insort
 from collections import Counter
 from itertools import count
-from typing import Generic, TypeVar
 
 SEARCH_DELAY = 1.0
 MAX_SEARCH_DELAY = 5.0
@@ -22,8 +21,6 @@ MAX_SEARCH_DELAY_FACTOR = 100
 MAX_PASSING = 32
 """The sagas with a head start that a worker claims out of order at a time."""
 
-_T = TypeVar("_T")
-
 
 def choose_search_delay(read_seconds: float) -> float:
     """Return the delay after a search for head starts: a second, unless it is cheap or costly."""
@@ -31,7 +28,7 @@ def choose_search_delay(read_seconds: float) -> float:
     return min(delay, read_seconds * MAX_SEARCH_DELAY_FACTOR, MAX_SEARCH_DELAY)
 
 
-class WaiterQueue(Generic[_T]):
+class WaiterQueue[T]:
     """Waiters in the order of their arrival time minus their head start. Used on one event loop.
 
     Attributes:
@@ -39,9 +36,9 @@ class WaiterQueue(Generic[_T]):
     """
 
     def __init__(self) -> None:
-        self.ahead: set[_T] = set()
-        self._places: dict[_T, tuple[str, tuple[float, int, _T]]] = {}
-        self._orders: dict[str, list[tuple[float, int, _T]]] = {}
+        self.ahead: set[T] = set()
+        self._places: dict[T, tuple[str, tuple[float, int, T]]] = {}
+        self._orders: dict[str, list[tuple[float, int, T]]] = {}
         """The places of each saga function's waiters, in order."""
         self._arrivals = count()
 
@@ -49,23 +46,23 @@ class WaiterQueue(Generic[_T]):
         return len(self._places)
 
     @property
-    def first(self) -> _T:
+    def first(self) -> T:
         """The first waiter, whatever its function."""
         return min(order[0] for order in self._orders.values())[-1]
 
-    def choose(self, held: Counter[str]) -> _T:
+    def choose(self, held: Counter[str]) -> T:
         """Return the first waiter if it has a head start, or else that of `choose_fairly`."""
         return self.first if self.ahead and self.first in self.ahead else self.choose_fairly(held)
 
-    def choose_fairly(self, held: Counter[str]) -> _T:
+    def choose_fairly(self, held: Counter[str]) -> T:
         """Return the first waiter of the functions that hold the fewest slots."""
         return min((held[name], order[0]) for name, order in self._orders.items())[1][-1]
 
-    def get_function(self, waiter: _T) -> str:
+    def get_function(self, waiter: T) -> str:
         """Return the saga function of a queued waiter."""
         return self._places[waiter][0]
 
-    def add(self, waiter: _T, ahead_ms: float, function: str = "") -> None:
+    def add(self, waiter: T, ahead_ms: float, function: str = "") -> None:
         """Queue a new waiter."""
         since = asyncio.get_running_loop().time() - ahead_ms / 1000
         place = since, next(self._arrivals), waiter
@@ -74,7 +71,7 @@ class WaiterQueue(Generic[_T]):
         if ahead_ms:
             self.ahead.add(waiter)
 
-    def remove(self, waiter: _T) -> None:
+    def remove(self, waiter: T) -> None:
         """Remove a queued waiter."""
         function, place = self._places.pop(waiter)
         order = self._orders[function]
@@ -83,7 +80,7 @@ class WaiterQueue(Generic[_T]):
             del self._orders[function]
         self.ahead.discard(waiter)
 
-    def pop(self) -> _T:
+    def pop(self) -> T:
         """Remove and return the first waiter."""
         waiter = self.first
         self.remove(waiter)

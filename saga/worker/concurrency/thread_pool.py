@@ -27,7 +27,7 @@ from contextlib import asynccontextmanager, suppress
 from contextvars import copy_context
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from syncpoint.coordinator.runtime.django_connections import close_connections
 from syncpoint.coordinator.runtime.log_setup import emit, retry_level
@@ -48,8 +48,6 @@ SLOW_STEP_SECONDS = 1.0
 INITIAL_BACKOFF = 0.05
 """Seconds before retrying after the system refused to create a thread. It doubles."""
 MAX_BACKOFF = 1.0
-
-_T = TypeVar("_T")
 
 
 class SagaThreadPool:
@@ -93,7 +91,7 @@ class SagaThreadPool:
             return None
         try:
             thread = StepThread(asyncio.get_running_loop(), self, function)
-        except (RuntimeError, MemoryError):  # `acquire_thread` retries and reports it
+        except RuntimeError, MemoryError:  # `acquire_thread` retries and reports it
             return None
         self._take_slot(function)
         return thread
@@ -249,22 +247,22 @@ class StepThread:
         self.ident = thread.ident
         pool.holders.add(self)
 
-    async def call(self, function: Callable[[], _T]) -> _T:
+    async def call[T](self, function: Callable[[], T]) -> T:
         """Run a synchronous function in the thread and return its result. Call this only once.
 
         Cancellation ends the wait, but the thread keeps running because it cannot be stopped.
         """
-        future: asyncio.Future[Callable[[], _T]] = self._loop.create_future()
+        future: asyncio.Future[Callable[[], T]] = self._loop.create_future()
         context = copy_context()
         job = self.job = Future()
 
-        def end(outcome: Callable[[], _T]) -> None:
+        def end(outcome: Callable[[], T]) -> None:
             if not future.done():
                 future.set_result(outcome)
 
         def run() -> None:
             try:
-                outcome: Callable[[], _T] = partial(_return, context.run(function))
+                outcome: Callable[[], T] = partial(_return, context.run(function))
             except BaseException as error:
                 outcome = partial(_raise, error)
             job.set_result(None)
@@ -335,7 +333,7 @@ def _log_shortage(failures: int, error: BaseException) -> None:
     emit(logger, retry_level(failures), "short", message, error=reason)
 
 
-def _return(value: _T) -> _T:
+def _return[T](value: T) -> T:
     return value
 
 

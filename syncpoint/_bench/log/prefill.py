@@ -71,7 +71,7 @@ class CommitFactory:
         return f"{self._rng.getrandbits(64):016x}"
 
 
-def prefill_log(path: Path, finished: int) -> Generator[int, None, None]:
+def prefill_log(path: Path, finished: int) -> Generator[int]:
     """Create a log with `finished` transactions in `CHUNKS` steps, yielding the count so far.
 
     The file must not be opened elsewhere until the last step is done.

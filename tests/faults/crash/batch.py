@@ -16,7 +16,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from itertools import groupby
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -48,7 +47,6 @@ LINK_FAULTS = {
     Fault.CUT: LinkFault.LOSE_REQUEST,
     Fault.SILENT: LinkFault.BLACK_HOLE,
 }
-_Case = TypeVar("_Case", bound=Case)
 
 
 class BatchResult(msgspec.Struct, frozen=True):
@@ -74,7 +72,9 @@ class BatchResult(msgspec.Struct, frozen=True):
         assert not lines, "\n".join(["", *lines])
 
 
-def batches(cases: Iterable[_Case], at_once: int = MAX_PROCESSES) -> Iterator[list[_Case]]:
+def batches[CaseT: Case](
+    cases: Iterable[CaseT], at_once: int = MAX_PROCESSES
+) -> Iterator[list[CaseT]]:
     """Group the cases by fault into batches of at most `at_once`."""
 
     def kind(case: Case) -> tuple[str, bool]:
@@ -87,8 +87,8 @@ def batches(cases: Iterable[_Case], at_once: int = MAX_PROCESSES) -> Iterator[li
             del rest[:at_once]
 
 
-def sampled_batches(
-    cases: Iterable[_Case], group: Callable[[Iterable[_Case]], Iterable[list[_Case]]] = batches
+def sampled_batches[CaseT: Case](
+    cases: Iterable[CaseT], group: Callable[[Iterable[CaseT]], Iterable[list[CaseT]]] = batches
 ) -> list[object]:
     """Return batches as test parameters. Those with the cases outside the sample are `long`.
 

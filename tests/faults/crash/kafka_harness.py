@@ -8,7 +8,7 @@ from collections.abc import Coroutine, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -26,8 +26,6 @@ from tests.support.participants.kafka.sending import ids_in_states, wait_for_mar
 from tests.support.servers.kafka import new_topic, read_visible, stable_offset_lag
 from tests.support.servers.kafka_versions import MODE
 from tests.support.waiting import until_blocking
-
-_T = TypeVar("_T")
 
 FOREIGN_BRANCH_SECONDS = 600.0
 """Longer than any batch, because the broker aborts a last resource after its timeout."""
@@ -166,7 +164,7 @@ def pairs(parts: Sequence[list[str]]) -> list[str]:
     return [f"half of {item}" for item in {*first, *second}]
 
 
-def run_in_thread(work: Coroutine[Any, Any, _T]) -> _T:
+def run_in_thread[T](work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine on a separate event loop, so that it also works from inside another."""
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(asyncio.run, work).result()

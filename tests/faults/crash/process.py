@@ -174,7 +174,7 @@ class Service:
             else:
                 async with self.coordinator.transaction(key=self.plan.key):
                     await self.work(self.plan.account)
-        except (TransactionAborted, DeliberateAbort):
+        except TransactionAborted, DeliberateAbort:
             return ("aborted",)
         except OutcomeUnknown as error:
             return "unknown", error.transaction_id

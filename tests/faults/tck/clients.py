@@ -188,7 +188,7 @@ async def run_client(client: str, cache: Path) -> int:
             for check in CHECKS[client]:
                 try:
                     await check(service)
-                except (AssertionError, TimeoutError, httpx.HTTPError):
+                except AssertionError, TimeoutError, httpx.HTTPError:
                     failures += 1
                     print(f"{client}: {check.__name__} FAILED\n{traceback.format_exc()}")
     print(f"{client}: checks run: {len(CHECKS[client])}, failures: {failures}", flush=True)

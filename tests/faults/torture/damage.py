@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -32,7 +32,6 @@ from tests.faults.torture.model import (
 )
 from tests.faults.torture.sample_run import OWN_GID, SCANS, transaction
 
-T = TypeVar("T")
 TOTAL = len(DATABASES) * 8 * BALANCE
 
 # Damage.
@@ -51,7 +50,7 @@ def damage(invariant: str) -> Callable[[Damage], Damage]:
     return add
 
 
-def change(value: T, **fields: Any) -> T:
+def change[T](value: T, **fields: Any) -> T:
     return msgspec.structs.replace(value, **fields)  # type: ignore[type-var]
 
 

@@ -8,7 +8,7 @@ import itertools
 import json
 import socket
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -37,7 +37,6 @@ from syncpoint.coordinator.runtime.scheduling import now_ms
 from tests.support.coordinator.log_records import CapturedRecords
 from tests.unit.scripted import ScriptedParticipant
 
-T = TypeVar("T")
 DEAD = MemberId("d" * 16)
 _numbers = itertools.count(1)
 
@@ -58,7 +57,7 @@ class ResolveHarness:
         identity = await log.open()
         return identity.id, id_floor(identity.created_ms + 1)
 
-    def with_log(self, work: Callable[[Log], Awaitable[T]]) -> T:
+    def with_log[T](self, work: Callable[[Log], Awaitable[T]]) -> T:
         async def opened() -> T:
             async with self.coordinator:
                 return await work(self.coordinator._require_engine().log)

@@ -8,7 +8,6 @@ import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 from aiokafka import TopicPartition
@@ -56,8 +55,6 @@ SASL = {
     "sasl_plain_password": PASSWORD,
 }
 GROUP = "billing"
-
-_T = TypeVar("_T")
 
 
 @pytest.fixture(scope="module")
@@ -203,9 +200,9 @@ async def test_missing_acls_are_never_ignored(secured: SecuredBroker) -> None:
     assert [record.value for record in records] == [b"kept"]
 
 
-async def _until_allowed(call: Callable[[], Awaitable[_T]]) -> _T:
+async def _until_allowed[T](call: Callable[[], Awaitable[T]]) -> T:
     """Return the result of `call` once a new ACL has reached the broker."""
-    results: list[_T] = []
+    results: list[T] = []
 
     async def is_allowed() -> bool:
         with suppress(RequestRefused):

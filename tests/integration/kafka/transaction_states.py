@@ -10,7 +10,7 @@ import os
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import pytest
@@ -40,8 +40,6 @@ NAME = "events"
 INFINITE_TIMEOUT_MS = 2_147_483_647
 FOREIGN_TIMEOUT_MS = 60_000
 
-_T = TypeVar("_T")
-
 
 def new_log() -> LogId:
     return LogId(os.urandom(8).hex())
@@ -66,7 +64,7 @@ async def connected(brokers: Brokers | str, **options: Any) -> AsyncIterator[Kaf
         await cluster.close()
 
 
-async def retry_unavailable(call: Callable[[], Awaitable[_T]]) -> _T:
+async def retry_unavailable[T](call: Callable[[], Awaitable[T]]) -> T:
     """Retry `call` while the broker, which may just be busy, does not respond in time."""
     async with asyncio.timeout(PATIENCE):
         while True:

@@ -133,7 +133,7 @@ def test_io_free_names_of_client_libraries_are_allowed() -> None:
     async def compose() -> str:
         try:
             return f"{httpx.URL('http://a')} {sql.SQL('SELECT 1')} {text('SELECT 1')}"
-        except (requests.Timeout, httpx.HTTPError, psycopg.Error, sqlite3.Error):
+        except requests.Timeout, httpx.HTTPError, psycopg.Error, sqlite3.Error:
             return ""
 
 

@@ -10,7 +10,7 @@ import sys
 import traceback
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import apsw
 
@@ -18,8 +18,6 @@ from syncpoint.coordinator.log.base import DecisionRecord, LogIdentity, Proposal
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.model import ABORT, TransactionId, id_floor
 from tests.integration.conformance.log_suite import KEY, LogHarness
-
-_Result = TypeVar("_Result")
 
 READS = re.compile(r'SELECT|pragma "\w+"$|pragma "(quick|integrity)_check"')
 AUDITED = frozenset({"os.link", "os.rename", "os.remove", "os.mkdir", "os.chmod"})
@@ -42,10 +40,10 @@ def query_file(path: Path, statement: str) -> Any:
         connection.close()
 
 
-def with_log(path: Path, use: Callable[[LogHarness, Any], Awaitable[_Result]]) -> _Result:
+def with_log[Result](path: Path, use: Callable[[LogHarness, Any], Awaitable[Result]]) -> Result:
     """Open the log, use it, and close it."""
 
-    async def run() -> _Result:
+    async def run() -> Result:
         harness = LogHarness(lambda: SQLiteLog(path))
         try:
             return await use(harness, await harness.open())

@@ -40,7 +40,7 @@ def read_notes(url: str) -> set[str]:
         with _connect(url) as connection, connection.cursor() as cursor:
             cursor.execute(_SELECT)
             return {note for (note,) in cursor}
-    except (psycopg.OperationalError, pymysql.OperationalError):
+    except psycopg.OperationalError, pymysql.OperationalError:
         return set()
 
 

@@ -147,7 +147,7 @@ def differs(program: Program, turns: list[RecordedActivation], deliver: Deliver)
     try:
         for more in deliver(run, turns):
             commands += more
-    except (ProtocolError, ReplayMismatch):
+    except ProtocolError, ReplayMismatch:
         return True
     finally:
         outcome = run.outcome

@@ -105,7 +105,7 @@ def run_many(arguments: argparse.Namespace) -> int:
     return _verdict(total, bug, interrupted=interrupted, shrunk=not arguments.no_shrink)
 
 
-def _run_blocks(start: int, seeds: int, bug: str, jobs: int) -> Generator[Summary, None, None]:
+def _run_blocks(start: int, seeds: int, bug: str, jobs: int) -> Generator[Summary]:
     """Yield summaries of blocks of worlds, in seed order."""
     end = start + seeds
     blocks = [(first, min(first + _BLOCK, end), bug) for first in range(start, end, _BLOCK)]

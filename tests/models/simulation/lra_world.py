@@ -11,7 +11,7 @@ from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from uuid_utils import uuid7
@@ -32,8 +32,6 @@ ACTIONS = 6
 DAEMONS = 3
 CALM_SECONDS = 120.0
 """Every action must finish within this time after the last fault."""
-
-_T = TypeVar("_T")
 
 
 class ParticipantHistory(msgspec.Struct):
@@ -107,7 +105,7 @@ class LRASimulation:
         for task in (*manager._background, *self._calls.pop(member, ())):
             task.cancel()
 
-    async def call_any_manager(self, request: Callable[[LRAManager], Awaitable[_T]]) -> _T:
+    async def call_any_manager[T](self, request: Callable[[LRAManager], Awaitable[T]]) -> T:
         """Send a request to a random daemon, and retry on another if it crashes."""
         while True:
             member = self.chance.choice(sorted(self.managers))

@@ -165,7 +165,7 @@ class Process:
                     world.number, world.added = seen + 1, world.added + 1
                     await self._sleep()
                     await self._commit(lock)
-            except (LockLost, LogUnavailable):
+            except LockLost, LogUnavailable:
                 pass
             if world.random.random() < 0.1:
                 world.forget()

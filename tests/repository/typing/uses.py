@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Generic, ParamSpec, Protocol, TypeVar, assert_type
+from typing import Any, Protocol, assert_type
 
 import psycopg
 import pydantic
@@ -38,9 +38,6 @@ from syncpoint.testing import (
     unreachable,
     vote_no,
 )
-
-T = TypeVar("T")
-P = ParamSpec("P")
 
 accounts = PostgreSQL("accounts", "postgresql://db1/accounts", pool_size=3, lock_timeout=1)
 by_engine = PostgreSQL("ledger", create_async_engine("postgresql+psycopg://db2/ledger"))
@@ -87,7 +84,7 @@ def blocking_with_arguments(source: str) -> int:
 
 
 @coordinator.transactional
-async def generic(value: T) -> list[T]:
+async def generic[T](value: T) -> list[T]:
     return [value]
 
 
@@ -141,7 +138,7 @@ class Service:
         return 1
 
 
-class Repository(Generic[T]):
+class Repository[T]:
     @coordinator.transactional
     async def get(self, key: str) -> T | None:
         return None
@@ -153,7 +150,7 @@ class Callback(Protocol):
         ...
 
 
-def other_decorator(function: Callable[P, T]) -> Callable[P, T]:
+def other_decorator[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     return function
 
 

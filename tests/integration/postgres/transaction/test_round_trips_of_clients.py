@@ -110,7 +110,7 @@ async def test_round_trips_of_transfer_through_client(kind, log, log_url, urls, 
             for url in urls
         ]
         targets = sources if shape == "session" else urls
-        databases = list(map(PostgreSQL, ("accounts", "ledger"), targets))
+        databases = list(map(PostgreSQL, ("accounts", "ledger"), targets, strict=True))
         coordinator = Coordinator(log_url, cluster="bank", participants=databases)
         await stack.enter_async_context(coordinator)
 

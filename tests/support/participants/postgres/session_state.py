@@ -67,7 +67,7 @@ class SingleSessionShop:
                     await (await self.ledger.connection()).execute(WRITE)
                 elif ending == "rolled back":
                     raise KeyError
-        except (KeyError, psycopg.errors.InsufficientPrivilege):
+        except KeyError, psycopg.errors.InsufficientPrivilege:
             pass
         except TransactionAborted as error:
             if ending != "committed by text" and "cannot PREPARE" not in str(error):

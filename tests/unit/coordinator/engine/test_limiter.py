@@ -294,7 +294,7 @@ class RandomWalk:
         self.arrived += 1
         try:
             token = await self.limiter.acquire(name, now() + draw.choice([0.02, 5.0, 50.0]))
-        except (TimeoutError, Overloaded):
+        except TimeoutError, Overloaded:
             self.ended.append("late")
             return
         try:

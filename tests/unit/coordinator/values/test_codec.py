@@ -12,7 +12,7 @@ from decimal import Decimal
 from enum import Enum, IntFlag, StrEnum
 from functools import cached_property
 from pathlib import Path
-from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
@@ -28,7 +28,6 @@ from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.values import stored, tags
 from syncpoint.saga.serialization.values import RecordedByNewerCode, RecordedValueCodec
 
-T = TypeVar("T")
 LISBON = ZoneInfo("Europe/Lisbon")
 calls = []
 
@@ -123,7 +122,7 @@ class Login(BaseModel):
     born: pydantic.Secret[date]
 
 
-class Page(BaseModel, Generic[T]):
+class Page[T](BaseModel):
     items: list[T]
 
 
@@ -183,7 +182,7 @@ class Taxed:
 
 
 @dataclass
-class Box(Generic[T]):
+class Box[T]:
     content: T
 
 

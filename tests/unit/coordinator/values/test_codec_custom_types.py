@@ -8,7 +8,7 @@ from collections import defaultdict
 from dataclasses import dataclass
 from datetime import datetime
 from decimal import Decimal
-from typing import Annotated, Any, Generic, Literal, TypeVar
+from typing import Annotated, Any, Literal
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -25,7 +25,6 @@ from syncpoint.saga.serialization.values import (
     RecordedValueCodec,
 )
 
-T = TypeVar("T")
 AMBIGUOUS = datetime(2026, 10, 25, 1, 30, fold=1, tzinfo=ZoneInfo("Europe/Lisbon"))
 
 
@@ -64,7 +63,7 @@ class Invoice(BaseModel, arbitrary_types_allowed=True):
     _logger: Any = PrivateAttr(default_factory=lambda: logging.getLogger("invoices"))
 
 
-class Page(BaseModel, Generic[T]):
+class Page[T](BaseModel):
     items: list[T]
 
 
@@ -74,7 +73,7 @@ class Line:
 
 
 @dataclass
-class Box(Generic[T]):
+class Box[T]:
     content: T
 
 

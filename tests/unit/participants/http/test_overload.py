@@ -106,7 +106,7 @@ class Deployment:
             except Overloaded:
                 if started - began > seconds / 2:
                     self.rejections.append(clock() - started)
-            except (TransactionAborted, httpx.HTTPError):
+            except TransactionAborted, httpx.HTTPError:
                 pass
 
         rate = load * self.capacity

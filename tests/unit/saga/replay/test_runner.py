@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from uuid import UUID
 
 import pytest
@@ -156,11 +155,8 @@ def test_as_completed_rejects_generator() -> None:
 
     outcome = ManualRun(sagas, generated).outcome
     assert isinstance(outcome, FunctionRaised)
-    if sys.version_info < (3, 12):  # asyncio itself takes no generator there
-        assert outcome.cause.error == "TypeError"
-    else:
-        assert outcome.cause.error == "ConfigurationError"
-        assert "give it a list" in outcome.cause.message
+    assert outcome.cause.error == "ConfigurationError"
+    assert "give it a list" in outcome.cause.message
 
 
 def test_task_group_failure_abandons_siblings() -> None:

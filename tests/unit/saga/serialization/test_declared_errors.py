@@ -102,7 +102,7 @@ def run_saga(
             try:
                 result = handle(error)
                 return await report(result[1]) if handle is pass_to_step else result
-            except (TransactionError, AttributeError, TypeError):
+            except TransactionError, AttributeError, TypeError:
                 return "hidden"
 
     run = ManualRun(sagas, order)

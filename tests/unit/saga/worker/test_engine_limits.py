@@ -333,7 +333,7 @@ async def test_journal_that_has_passed_a_limit_replays(recorded, caught, monkeyp
         await recorded(shop)
         try:
             await shop.poll(caught)
-        except (ConfigurationError, TransactionError):
+        except ConfigurationError, TransactionError:
             return await shop.sagas.event("approved", str)
 
     first = Shop(without_limits)
