@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -25,7 +25,7 @@ from syncpoint.coordinator.model import (
     Xid,
 )
 from syncpoint.coordinator.participant import ParticipantBinding
-from syncpoint.coordinator.transaction.decorator import F, TransactionalOptions, decorate
+from syncpoint.coordinator.transaction.decorator import TransactionalOptions, decorate
 from syncpoint.coordinator.transaction.scope import TransactionOptions, TransactionScope
 
 PREPARED = Vote(VoteKind.PREPARED)
@@ -142,7 +142,7 @@ class EngineHarness:
     def scope(self, timeout: float = 5.0) -> TransactionScope:
         return TransactionScope(lambda: self.engine, TransactionOptions(timeout=timeout))
 
-    def transactional(self, function: F, **how: Any) -> F:
+    def transactional[F: Callable[..., Any]](self, function: F, **how: Any) -> F:
         """Decorate a function to run in a transaction of this engine."""
         runner: Any = self  # a coroutine function needs no runner
         return decorate(
