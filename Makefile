@@ -1,4 +1,4 @@
-# Needs Python 3.11 or later, git and make. Everything is installed into .venv and nowhere else.
+# Needs Python 3.15 or later, git and make. Everything is installed into .venv and nowhere else.
 
 PYTHON ?= python3
 BIN := .venv/bin
@@ -31,10 +31,10 @@ $(DEMO_INSTALLED): EXTRA = demo
 # The constraints also apply to the build backend. uv is used if it is installed, since it is faster.
 # Most installed modules are never imported, so Python compiles them on first use instead of pip.
 $(INSTALLED) $(DEMO_INSTALLED): pyproject.toml constraints.txt
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
-	    echo "Syncpoint needs Python 3.11 or later, but $(PYTHON) is" \
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null || { \
+	    echo "Syncpoint needs Python 3.15 or later, but $(PYTHON) is" \
 	        "$$($(PYTHON) --version 2>/dev/null || echo 'not there')." \
-	        "Name another one: make $(or $(firstword $(MAKECMDGOALS)),setup) PYTHON=python3.12" >&2; \
+	        "Name another one: make $(or $(firstword $(MAKECMDGOALS)),setup) PYTHON=python3.15" >&2; \
 	    exit 1; }
 	@echo "Installing syncpoint[$(EXTRA)] into .venv"
 	@if command -v uv >/dev/null; then \

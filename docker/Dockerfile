@@ -1,14 +1,14 @@
 # The coordinator daemon: `docker build -f docker/Dockerfile -t syncpoint .`, at the top of the
 # repository. It reads /etc/syncpoint/syncpoint.toml; README.md shows how to run it.
 
-FROM python:3.13-slim AS build
+FROM python:3.15-slim AS build
 RUN python -m venv /opt/syncpoint
 WORKDIR /source
 COPY . .
 RUN /opt/syncpoint/bin/pip install --no-cache-dir '.[serve,oidc,postgres,mysql,kafka,etcd]'
 RUN install -m 644 docker/entrypoint.py docker/healthcheck.py /opt/syncpoint
 
-FROM python:3.13-slim
+FROM python:3.15-slim
 # `syncpoint backup dump` needs a pg_dump at least as new as the servers. Debian's is older, so this
 # one comes from PostgreSQL's own repository.
 RUN apt-get update \

@@ -21,7 +21,7 @@ x-service: &service
   build:
     context: ..
     dockerfile_inline: |
-      FROM python:3.13-slim
+      FROM python:3.15-slim
       WORKDIR /source
       COPY . .
       RUN pip install --no-cache-dir '.[sqlalchemy]' fastapi uvicorn

@@ -1,6 +1,6 @@
 # The specialized targets. The top-level Makefile includes this file, so run them from there.
 
-.PHONY: help-all servers chromium constraints test-latest test-oldest stalls pythons demo-cluster \
+.PHONY: help-all servers chromium constraints test-latest test-oldest stalls demo-cluster \
 	demo-services log-speed log-scale cluster-scale exhaustive simulate ballots crash torture partitions \
 	sleeping-sagas waiting-orders order-latency enqueue-latency consumer-rate consumer-lag queue-speed torture-sagas torture-workers \
 	relay-cost torture-schedules torture-consumers torture-lras soak tck powercuts leaks docs-serve job-cost send-cost whole-path programs \
@@ -75,9 +75,6 @@ test-oldest: setup  ## run the driver-facing tests, or TESTS, on the lowest allo
 
 stalls: setup  ## TESTS=tests/unit: run tests under simulated machine stalls
 	@$(BIN)/python -m tests.stalls $(TESTS)
-
-pythons: setup  ## PYTHONS=3.11,3.15 TESTS=tests/unit: run tests on all or the given Python versions
-	@$(BIN)/python -m tests.pythons $(or $(PYTHONS),all) $(TESTS)
 
 demo-cluster: setup  ## watch coordinators, etcd's leader and a service being killed under load
 	@$(BIN)/syncpoint demo --cluster
@@ -193,7 +190,7 @@ torture-consumers: setup  ## MINUTES=5 SEED=7 PLANTED=no-fence: check exactly on
 torture-lras: setup  ## ACTIONS=1000 KILLS=30: check that LRAs close or cancel consistently under random kills
 	@$(BIN)/python -m tests.faults.torture.lras --actions $(or $(ACTIONS),1000) --kills $(or $(KILLS),30)
 
-tck: setup  ## TESTS=TckTests KILL_EVERY=4: the test suite of MicroProfile LRA; needs Java 17 and Maven
+tck: setup  ## TESTS=TckTests KILL_EVERY=4: the test suite of MicroProfile LRA; needs Java 25 and Maven
 	@$(BIN)/python -m tests.faults.tck $(if $(TESTS),--tests $(TESTS)) \
 	    $(if $(KILL_EVERY),--kill-every $(KILL_EVERY))
 

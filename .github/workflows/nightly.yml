@@ -17,7 +17,6 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.14"]
         part:
           - models
           - crash
@@ -52,7 +51,6 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
         with:
-          python: ${{ matrix.python }}
           suite: ${{ matrix.part }}
       - run: make test-long PART=${{ matrix.part }}
         timeout-minutes: 60
@@ -76,6 +74,5 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
         with:
-          python: "3.14" # the newest Django does not install on 3.11
           suite: latest-${{ matrix.name }}
       - run: make test-latest TESTS="${{ matrix.tests }}"

@@ -16,21 +16,16 @@ jobs:
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.14"]
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
       - uses: ./.github/actions/setup
         with:
-          python: ${{ matrix.python }}
-          suite: all-${{ matrix.python }}
+          suite: all
       - run: .ci/run
 
-  # `make test-remainder` needs Debian packages. PostgreSQL and Java come from conda-forge.
+  # `make test-remainder` needs Debian packages. PostgreSQL comes from conda-forge.
   macos:
     runs-on: macos-15
     timeout-minutes: 60

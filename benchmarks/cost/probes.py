@@ -57,7 +57,6 @@ class Tracer:
         # Unlike incrementing a counter, appending is atomic.
         self._bytecodes: list[str] = []
         self._calls: list[str] = []
-        sys._getframe().f_trace_opcodes = True  # otherwise Python 3.12 reports no opcodes
         threading.settrace(self._trace_call)
 
     def start(self) -> None:

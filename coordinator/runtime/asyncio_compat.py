@@ -1,18 +1,16 @@
 """All uses of asyncio's private names, and helpers that check those of any library before use.
 
-Transactions need `running_loop`, `get_task_context` and the functions that `callers` imports. The
-rest serves the event loop of saga functions, which calls `verify` first. The contract test is
+Transactions need `running_loop` and the functions that `callers` imports. The rest serves the event
+loop of saga functions, which calls `verify` first. The contract test is
 `tests/unit/coordinator/runtime/test_asyncio_compat.py`.
 """
 
 from __future__ import annotations
 
 import asyncio
-import gc
 import inspect
 import platform
 from collections.abc import Callable, Mapping
-from contextvars import Context
 from types import CodeType, FrameType
 from typing import Any
 
@@ -43,24 +41,6 @@ def require_names(library: str, version: str, present: Mapping[str, bool], fix: 
 
 running_loop: Callable[[], asyncio.AbstractEventLoop | None] = asyncio._get_running_loop
 """Return this thread's running event loop, or None. asyncio exports it despite the underscore."""
-
-
-def get_task_context(task: asyncio.Task[Any]) -> Context:
-    """Return the context in which a task runs."""
-    if hasattr(task, "get_context"):
-        return task.get_context()  # type: ignore[no-any-return]
-    # Python 3.11 has no accessor. Its C class reports this context before those of its callbacks.
-    referents = (getattr(task, "_context", None), *gc.get_referents(task))
-    return next(each for each in referents if isinstance(each, Context))
-
-
-def mark_coroutine_function(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Make mocks treat a plain function that returns a coroutine as an `async def`."""
-    if hasattr(inspect, "markcoroutinefunction"):
-        inspect.markcoroutinefunction(function)
-    else:  # Python 3.11
-        vars(function)["_is_coroutine"] = getattr(asyncio.coroutines, "_is_coroutine", None)
-    return function
 
 
 def verify() -> None:
@@ -153,12 +133,9 @@ def _code(function: object) -> CodeType | None:
     return getattr(function, "__code__", None)
 
 
-_ENSURE_FUTURE = {
-    _code(getattr(asyncio.tasks, name, None)) for name in ("ensure_future", "_ensure_future")
-}
-_ITERATOR = getattr(asyncio.tasks, "_AsCompletedIterator", None)  # since Python 3.13
-_AS_COMPLETED = _code(asyncio.as_completed if _ITERATOR is None else _ITERATOR.__init__)
-_ARGUMENT = "fs" if _ITERATOR is None else "aws"
+_ENSURE_FUTURE = _code(asyncio.ensure_future)
+_AS_COMPLETED = _code(getattr(asyncio.tasks, "_AsCompletedIterator", object).__init__)
+_ARGUMENT = "aws"
 
 
 def as_completed_argument(frame: FrameType) -> Any:
@@ -167,10 +144,7 @@ def as_completed_argument(frame: FrameType) -> Any:
     `frame` is the caller of the loop's `create_task`. No name reveals a change in these frames, so
     `saga.loop.verify_asyncio` checks the result.
     """
-    if frame.f_code not in _ENSURE_FUTURE:
+    caller = frame.f_back if frame.f_code is _ENSURE_FUTURE else None
+    if caller is None or caller.f_code is not _AS_COMPLETED:
         return None
-    while frame.f_back is not None and (
-        frame.f_code in _ENSURE_FUTURE or frame.f_code.co_name == "<setcomp>"
-    ):
-        frame = frame.f_back
-    return frame.f_locals.get(_ARGUMENT) if frame.f_code is _AS_COMPLETED else None
+    return caller.f_locals.get(_ARGUMENT)

@@ -156,7 +156,7 @@ def _save_loop_state(greenlet: Any) -> None:
     task = asyncio.current_task(loop)
     if not greenlet.dead:
         _saved_states[greenlet] = _LoopState(loop, task, sys.get_asyncgen_hooks())
-    if task is not None:  # since Python 3.14 the current task is also stored per thread
+    if task is not None:  # the current task is also stored per thread
         asyncio_compat.leave_task(loop, task)
     sys.set_asyncgen_hooks(None, None)
     asyncio_compat.set_running_loop(None)

@@ -369,9 +369,8 @@ def add_listener(future: asyncio.Future[Any], listener: Listener) -> None:
 async def stop_tasks(tasks: Iterable[asyncio.Future[Any]], *, grace: float = 0.0) -> None:
     """Cancel the tasks that still run after `grace` seconds, and wait until all have ended.
 
-    The cancellation is repeated, because a task can lose it. Before Python 3.12,
-    `asyncio.wait_for`, which drivers use, discards one that coincides with its result. An error in
-    a `finally` block replaces one too.
+    The cancellation is repeated, because a task can lose it: a driver may discard it, and an error
+    in a `finally` block replaces it.
 
     The tasks' exceptions are discarded. Tasks of another event loop, which has ended, are ignored.
     """

@@ -12,7 +12,6 @@ from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType
 from typing import Any
 
 from ..errors import usage_error
-from ..runtime.asyncio_compat import get_task_context
 from ..runtime.callers import find_waiting_task
 from ..runtime.frames import get_package, iter_frames
 from .context import SnapshotBlock, request_snapshots
@@ -107,7 +106,7 @@ def announce_to_request(block: SnapshotBlock) -> None:
 
     def announce(result: asyncio.Future[object]) -> None:
         if (task := find_waiting_task(result)) is not None:
-            context = get_task_context(task)
+            context = task.get_context()
             others = (each for each in context.get(request_snapshots, ()) if each.is_open)
             context.run(request_snapshots.set, (*others, block))
 

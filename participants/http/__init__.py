@@ -1,7 +1,7 @@
 """Propagate transactions across services that call each other over HTTP.
 
-Supported are FastAPI from 0.123.6, Starlette from 0.50, Flask from 3.1, Django from 5.2, httpx
-from 0.28, requests from 2.32.3 and aiohttp from 3.12.
+Supported are FastAPI from 0.123.6, Starlette from 0.50, Flask from 3.1, Django from 6.1, httpx
+from 0.28, requests from 2.32.3 and aiohttp from 3.14.4.
 
 A called service holds no session between its response and the decision. The caller sends the
 decision in one more request; if that fails, the service reads it from the log. A service waits for

@@ -21,7 +21,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator, Sequence
 from contextlib import suppress
-from contextvars import Context, copy_context
+from contextvars import Context
 from functools import cache
 from types import CoroutineType
 from typing import Any, NoReturn
@@ -197,7 +197,7 @@ class DeterministicLoop(asyncio_compat.TimerAwareLoop):
                 for task in remaining:
                     # In its own context, where the tokens of `ContextVar.set` are valid.
                     with suppress(RuntimeError):  # the context is entered: the task is running
-                        if not task.own_context.run(_close, task.get_coro()):
+                        if not task.get_context().run(_close, task.get_coro()):
                             self._tasks.remove(task)
                 for task in [task for task in self._tasks if not task.done()]:
                     task.cancel()  # the coroutine is closed and cannot observe this
@@ -211,7 +211,7 @@ class DeterministicLoop(asyncio_compat.TimerAwareLoop):
         if (task := self._task_due_for_cancellation()) is not None:
             task.raise_cancellation()
         if self.has_deferred_cancellation and asyncio_compat.has_cancelled_itself():
-            # Since Python 3.13, this is how a failed TaskGroup passes an outer cancellation on.
+            # This is how a failed TaskGroup passes an outer cancellation on.
             self.commands.append(RecordCommand(CancellationRaised()))
             await asyncio.sleep(0)
 
@@ -380,10 +380,7 @@ class _DeterministicTask[T](asyncio.Task[T]):
         self._message: object = None
         self.late_tasks: list[asyncio.Task[Any]] = []
         """Created while a cancellation was due. Unless that is withdrawn, they never start."""
-        context: Context | None = options.pop("context", None)
-        self.own_context = copy_context() if context is None else context
-        """The same as `get_context()`, which Python 3.11 lacks."""
-        super().__init__(coroutine, context=self.own_context, **options)
+        super().__init__(coroutine, **options)
 
     def __hash__(self) -> int:
         return self._number
@@ -457,8 +454,8 @@ type _OuterLoop = tuple[asyncio.AbstractEventLoop | None, asyncio.Task[Any] | No
 def _enter_loop(loop: DeterministicLoop) -> _OuterLoop:
     """Make `loop` this thread's running loop, and return the previous state for `_restore_loop`.
 
-    Since Python 3.14 a thread has one current task across all loops, so the outer task is left with
-    the functions that asyncio documents for task implementations.
+    A thread has one current task across all loops, so the outer task is left with the functions
+    that asyncio documents for task implementations.
     """
     outer = asyncio_compat.running_loop()
     task = asyncio.current_task(outer) if outer is not None else None

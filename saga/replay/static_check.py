@@ -194,7 +194,7 @@ def _referenced_names(code: CodeType, enclosing: dict[str, Any]) -> Iterator[tup
     for instruction in dis.get_instructions(code):
         variables = _VARIABLE.findall(instruction.opname)
         if variables:
-            # From Python 3.13 on one instruction may store or load two of them.
+            # One instruction may store or load two of them.
             operands = (
                 instruction.argval
                 if isinstance(instruction.argval, tuple)
@@ -213,9 +213,7 @@ def _referenced_names(code: CodeType, enclosing: dict[str, Any]) -> Iterator[tup
             value = sys.modules.get(instruction.argval.partition(".")[0])
         elif instruction.opname == "IMPORT_FROM":
             value = getattr(module, instruction.argval, None)
-        elif instruction.opname in ("LOAD_ATTR", "LOAD_METHOD") and isinstance(
-            value, ModuleType | type
-        ):
+        elif instruction.opname == "LOAD_ATTR" and isinstance(value, ModuleType | type):
             path = f"{path}.{instruction.argval}"
             value = getattr(value, instruction.argval, None)
             yield path, value

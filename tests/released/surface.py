@@ -119,7 +119,7 @@ def _instance_attributes(cls: type) -> Iterator[str]:
     yield from inspect.get_annotations(cls)
     for method in filter(inspect.isfunction, vars(cls).values()):
         for load, store in pairwise(dis.get_instructions(method)):
-            # Python 3.13 can load the value and `self` in one instruction.
+            # Python can load the value and `self` in one instruction.
             target = load.argval[-1:] if isinstance(load.argval, tuple) else (load.argval,)
             if store.opname == "STORE_ATTR" and target == ("self",):
                 yield store.argval

@@ -27,8 +27,6 @@ def read_text(path: Path) -> str:
 
 @cache
 def parse_file(path: Path) -> ast.Module:
-    # Python 3.11's parser is not reentrant, and collecting a failed task of an earlier test parses
-    # source code to format its traceback.
     gc.disable()
     try:
         return ast.parse(read_text(path))

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
+import sys
 
 import pytest
 
 from benchmarks.cost.budget import LIBRARIES, Budget
 from benchmarks.cost.idle import ROWS
 from tests.dependencies import CONSTRAINTS
-from tests.pythons import VERSIONS
 from tests.support.tools import run_tool
 
 COUNTS = {"work": 1000, "handoffs": 4, "tasks": 4, "trips": 7, "statements": 24}
@@ -45,7 +45,7 @@ def test_budget_was_recorded_with_pinned_versions() -> None:
     recorded = Budget.read().environment
     pins = {f"{library}=={recorded[library]}" for library in LIBRARIES}
     assert pins <= set(CONSTRAINTS.read_text().splitlines()), "run `make cost RECORD=1`"
-    assert recorded["python"] == f"cpython-{VERSIONS[0].replace('.', '')}"
+    assert recorded["python"] == sys.implementation.cache_tag
     assert recorded["platform"] == "linux"
 
 

@@ -1,4 +1,4 @@
-"""A request that loses a cancellation, as one in `asyncio.wait_for` can on Python 3.11."""
+"""A request that loses a cancellation, as one in a driver that discards it can."""
 
 from __future__ import annotations
 

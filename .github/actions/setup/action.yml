@@ -2,9 +2,6 @@ name: Set up
 description: Install Python and the development packages, and restore the cached test servers.
 
 inputs:
-  python:
-    description: The Python version.
-    default: "3.11"
   suite:
     description: The name of the job's tests. Each has its own cache, since they need different servers.
     required: true
@@ -14,9 +11,13 @@ runs:
   steps:
     - uses: actions/setup-python@v5
       with:
-        python-version: ${{ inputs.python }}
+        python-version: "3.15"
         cache: pip
         cache-dependency-path: constraints.txt
+    - uses: actions/setup-java@v4
+      with:
+        distribution: temurin
+        java-version: "25"
     - uses: actions/cache@v4
       with:
         path: ~/.cache/syncpoint

@@ -19,6 +19,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
+from string.templatelib import Template
 from typing import Any
 
 import msgspec
@@ -231,9 +232,8 @@ class _SetupRecorder:
         elif isinstance(value, list | tuple):
             for item in value:
                 self.record(item)
-        elif hasattr(value, "interpolations"):  # a template string of Python 3.14
-            template: Any = value
-            self.record([template.strings, template.values])
+        elif isinstance(value, Template):
+            self.record([value.strings, value.values])
 
 
 def _recorder(connection: object) -> _SetupRecorder | None:

@@ -11,6 +11,7 @@ import weakref
 from collections import deque
 from enum import Enum, auto
 from itertools import pairwise
+from string.templatelib import Template
 from typing import Any
 
 import msgspec
@@ -141,4 +142,4 @@ def text_without_values(query: Any) -> str:
         return query.decode("utf-8", "replace")
     if isinstance(query, str):
         return query
-    return "%s".join(getattr(query, "strings", ()))  # a template string of Python 3.14
+    return "%s".join(query.strings) if isinstance(query, Template) else ""

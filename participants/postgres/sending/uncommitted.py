@@ -13,13 +13,13 @@ import threading
 from collections.abc import Callable
 from contextlib import closing, suppress
 from functools import wraps
+from inspect import markcoroutinefunction
 from typing import Any
 
 from sqlalchemy import Connection, NestedTransaction, Transaction
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
 from syncpoint.coordinator.errors import TransactionError
-from syncpoint.coordinator.runtime.asyncio_compat import mark_coroutine_function
 
 from ...orm.sqlalchemy import sqlalchemy_compat
 from ...orm.sqlalchemy.scope import guards
@@ -150,7 +150,7 @@ def _wrap_async_close(method: _Method) -> _Method:
                 record.excuse_exception()
         return method(self)
 
-    return mark_coroutine_function(close)
+    return markcoroutinefunction(close)
 
 
 def _wrap_remove(method: _Method) -> _Method:

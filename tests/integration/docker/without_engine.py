@@ -33,7 +33,6 @@ def copy_context(source: Path, target: Path) -> None:
     lines = (source / ".dockerignore").read_text().splitlines()
     patterns = [line for line in lines if line and not line.startswith("#")]
     with tar(str(source), exclude=patterns) as file, tarfile.open(fileobj=file) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
         archive.extractall(target)
 
 

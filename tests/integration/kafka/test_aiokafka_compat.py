@@ -24,9 +24,9 @@ async def connection_to(broker: Brokers) -> object:
 
 
 def test_aiokafka_is_pinned_to_reviewed_versions() -> None:
-    assert version("aiokafka").rpartition(".")[0] in ("0.14", "0.15")
+    assert version("aiokafka").rpartition(".")[0] == "0.15"
     pins = [pin for pin in requires("syncpoint") or [] if pin.startswith("aiokafka")]
-    assert pins and all(">=0.14" in pin and "<0.16" in pin for pin in pins), pins
+    assert pins and all(">=0.15" in pin and "<0.16" in pin for pin in pins), pins
 
 
 def test_aiokafka_connection_accepts_our_options() -> None:

@@ -294,9 +294,8 @@ async def test_asynchronous_connection_in_synchronous_code_raises(url, connectio
 
 
 def test_methods_of_sagas_count_as_coroutine_functions():
-    is_async = (asyncio if sys.version_info < (3, 12) else inspect).iscoroutinefunction
     sagas = Shop().sagas
-    assert is_async(sagas.send) and is_async(sagas.enqueue)
+    assert inspect.iscoroutinefunction(sagas.send) and inspect.iscoroutinefunction(sagas.enqueue)
 
 
 def test_autocommit_and_close_without_commit_raise(url):

@@ -7,7 +7,6 @@ import threading
 from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import Context
-from unittest.mock import Mock
 
 import httpx
 import pytest
@@ -16,7 +15,6 @@ from sqlalchemy import NullPool, create_engine, make_url, text
 from sqlalchemy.orm import Session
 
 from syncpoint import Coordinator, TransactionError
-from syncpoint.coordinator.transaction import tasks
 from syncpoint.http import Services, TransactionMiddleware
 from syncpoint.postgres import PostgreSQL
 from tests.support.participants.http.services import SECRET, SETTINGS, Shop, serving
@@ -99,11 +97,19 @@ async def test_endpoint_thread_stays_in_interrupted_call(ending, is_decorated, t
             assert isinstance(late_write.exception(), TransactionError)
 
 
-async def test_simultaneous_interruptions_take_linear_work(tmp_path, monkeypatch):
+async def test_simultaneous_interruptions_take_linear_work(tmp_path):
     calls = 40
     all_arrived = asyncio.Barrier(calls)
-    inspect_task = Mock(wraps=tasks.get_task_context)
-    monkeypatch.setattr(tasks, "get_task_context", inspect_task)
+    inspected = []
+
+    class CountingTask(asyncio.Task):
+        def get_context(self):
+            inspected.append(self)
+            return super().get_context()
+
+    asyncio.get_running_loop().set_task_factory(
+        lambda loop, coroutine, **options: CountingTask(coroutine, loop=loop, **options)
+    )
 
     async def app(scope, receive, send):
         await all_arrived.wait()
@@ -121,4 +127,4 @@ async def test_simultaneous_interruptions_take_linear_work(tmp_path, monkeypatch
         caller = Coordinator(log, cluster="shop", participants=[services])
         async with caller, httpx.AsyncClient(transport=services.transport()) as client:
             assert await asyncio.gather(*(call() for _ in range(calls))) == [504] * calls
-    assert 0 < inspect_task.call_count < 10 * calls
+    assert 0 < len(inspected) < 10 * calls

@@ -78,7 +78,7 @@ async def test_consumer_stops_although_driver_loses_cancellation(service, monkey
     async def lose_cancellation(text, *values):
         if text == getattr(position_rows, statement) and not running.cancelling():
             running.cancel()
-            with suppress(asyncio.CancelledError):  # as `wait_for` can before Python 3.12
+            with suppress(asyncio.CancelledError):  # as a library can
                 await asyncio.Event().wait()
         return await query(text, *values)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextvars
 import gc
 import platform
 import re
@@ -113,14 +112,3 @@ def test_missing_name_is_reported_when_sagas_open(run, name):
 
     verify_asyncio.cache_clear()
     run(check())
-
-
-def test_task_context_is_not_confused_with_that_of_a_callback(run):
-    async def main():
-        context = contextvars.Context()
-        task = asyncio.create_task(asyncio.sleep(0), context=context)
-        task.add_done_callback(lambda _: None, context=contextvars.Context())
-        assert asyncio_compat.get_task_context(task) is context
-        await task
-
-    run(main())

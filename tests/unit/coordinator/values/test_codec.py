@@ -12,7 +12,7 @@ from decimal import Decimal
 from enum import Enum, IntFlag, StrEnum
 from functools import cached_property
 from pathlib import Path
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple, TypedDict
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
@@ -22,7 +22,6 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict, Field, PrivateAttr, RootModel, SecretStr
-from typing_extensions import TypedDict
 
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.values import stored, tags

@@ -8,14 +8,13 @@ from collections import defaultdict
 from dataclasses import dataclass
 from datetime import datetime
 from decimal import Decimal
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, TypedDict
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import pydantic
 import pytest
 from pydantic import BaseModel, PrivateAttr, SecretStr
-from typing_extensions import TypedDict
 
 from syncpoint import TransactionError
 from syncpoint.saga.serialization.event_values import EventType, encode_event

@@ -138,7 +138,7 @@ async def test_task_that_cancels_itself_starts_no_step_after_the_retriable_one()
 async def test_timeout_that_a_task_requests_again_starts_no_pivot():
     async def request_again(shop):
         await shop.look_up()
-        # As a TaskGroup with a failed task does since Python 3.13.
+        # As a TaskGroup with a failed task does.
         asyncio.current_task().uncancel()
         asyncio.current_task().cancel()
 

@@ -106,8 +106,7 @@ async def interpret(program, step, retriable):
                 finally:
                     await step(name, seconds, False)
 
-    # Before Python 3.13, a TaskGroup can let the cancellation of its own parent escape.
-    with suppress(Declined, ExceptionGroup, asyncio.CancelledError):
+    with suppress(Declined, ExceptionGroup):
         await run(*program)
     while others := asyncio.all_tasks() - {asyncio.current_task()}:
         await asyncio.wait(others)
@@ -121,7 +120,7 @@ def run_on_asyncio(program):
     loop.set_exception_handler(lambda *_: None)  # programs leave exceptions unretrieved
 
     async def start(name):
-        # Since Python 3.13, a failed TaskGroup makes its task request the cancellation again.
+        # A failed TaskGroup makes its task request the cancellation again.
         if loop.time() in deferred_until and has_cancelled_itself():
             await asyncio.sleep(0)
         started[name] = round(loop.time())
