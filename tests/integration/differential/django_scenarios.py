@@ -175,7 +175,7 @@ def first_atomic_rolls_back_alone(run):
 @body()
 def low_level_savepoints(run):
     for end in (transaction.savepoint_rollback, transaction.savepoint_commit):
-        savepoint = transaction.savepoint()
+        savepoint = transaction.savepoint_create()
         take()
         end(savepoint)
 
@@ -213,7 +213,7 @@ def rollback_flag_in_inner_block(run):
 @body()
 def rollback_flag_is_cleared(run):
     take()
-    savepoint = transaction.savepoint()
+    savepoint = transaction.savepoint_create()
     with run.catching():
         Item.objects.create(name="nut")
     transaction.set_rollback(False)

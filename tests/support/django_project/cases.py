@@ -404,7 +404,7 @@ class Committing(Common, TransactionTestCase):
 
     def test_manual_savepoint_outlasts_the_branch(self):
         with transaction.atomic():
-            savepoint = transaction.savepoint()
+            savepoint = transaction.savepoint_create()
             for name in ("desk", "lamp"):
                 run(partial(place, name))
             place("undone")
