@@ -6,10 +6,14 @@ The value codec uses them to check a value, and to choose the class that it rebu
 from __future__ import annotations
 
 import typing
+from annotationlib import Format, get_annotations
 from collections import abc
 from functools import lru_cache
 from types import NoneType, UnionType
 from typing import Any, Literal, NamedTuple, TypeVar, Union, get_args, get_origin
+
+UNRESOLVED_ERRORS = (NameError, AttributeError, ImportError)
+"""What an annotation raises if its name is undefined, or in a module that is still importing."""
 
 _CONCRETE: dict[type, type] = {
     **dict.fromkeys((abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable), list),
@@ -184,11 +188,11 @@ def _class_annotations(cls: type) -> dict[str, Any]:
     except NameError, TypeError:  # unresolved names count as Any
         annotations = {}
         for base in reversed(cls.__mro__):
-            annotations.update(getattr(base, "__annotations__", {}))
+            annotations.update(get_annotations(base, format=Format.FORWARDREF))
     for base in vars(cls).get("__orig_bases__", ()):  # as in `class Sub(Base[Item])`
         if isinstance(origin := get_origin(base), type):
             inherited = field_annotations(UnionMember(origin, get_args(base)))
-            own = vars(cls).get("__annotations__", {})
+            own = get_annotations(cls, format=Format.FORWARDREF)
             annotations.update({k: v for k, v in inherited.items() if k not in own})
     resolved = getattr(cls, "__pydantic_fields__", None) or getattr(cls, "model_fields", {})
     return {**annotations, **{name: field.annotation for name, field in resolved.items()}}

@@ -27,6 +27,7 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.coordinator.values.hints import UNRESOLVED_ERRORS
 
 if TYPE_CHECKING:
     from ..serialization.signature import RecordedFunction
@@ -267,7 +268,7 @@ class ServiceResolver:
         places = {_locate_function(each.function) for each in definitions}
         types: list[object] = []
         for definition in definitions:
-            with suppress(NameError):  # reported when the function is called
+            with suppress(*UNRESOLVED_ERRORS):  # reported when the function is called
                 types += definition.hints.values()
         for hint in types:
             types += get_args(hint)

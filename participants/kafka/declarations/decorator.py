@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
+from annotationlib import Format
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
@@ -117,7 +118,10 @@ def _validate_handler(handler: object) -> None:
         raise ConfigurationError(f"the record handler {name} is a generator: remove its `yield`")
     try:
         # A wrapper may supply further arguments to the function that it wraps.
-        inspect.signature(handler, follow_wrapped=False).bind(None)
+        signature = inspect.signature(
+            handler, follow_wrapped=False, annotation_format=Format.FORWARDREF
+        )
+        signature.bind(None)
     except ValueError:  # some built-in functions have no signature
         return
     except TypeError as error:  # or every record would become a dead letter
