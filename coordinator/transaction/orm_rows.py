@@ -52,7 +52,7 @@ class RowFinder:
             self._ancestors.remove(id(value))
 
     def _list_parts(self, value: Any, *, is_argument: bool) -> Iterable[tuple[object, object]]:
-        if isinstance(value, dict) and (is_argument or not self._is_injected):
+        if isinstance(value, dict | frozendict) and (is_argument or not self._is_injected):
             keys = [("key", key) for key in value]
             return keys + [(_name_entry(key), item) for key, item in value.items()]
         if _is_tuple(value) or (isinstance(value, list) and not self._is_injected):

@@ -26,7 +26,7 @@ _PARTS: dict[type, tuple[str, ...]] = {
     timedelta: ("days", "seconds", "microseconds"),
 }
 _MUTABLE = (list, set, dict, OrderedDict)
-_BASES = (*_PARTS, *_MUTABLE, tuple, frozenset, bytes, Decimal)
+_BASES = (*_PARTS, *_MUTABLE, tuple, frozenset, frozendict, bytes, Decimal)
 _BY_IDENTITY: Any = object.__eq__
 
 

@@ -96,7 +96,7 @@ def is_identical(value: Any, copy: Any) -> bool:
         return all(map(is_identical, astuple(value), astuple(copy), strict=False))
     if isinstance(value, list | tuple):
         return len(value) == len(copy) and all(map(is_identical, value, copy, strict=True))
-    if isinstance(value, dict):
+    if isinstance(value, dict | frozendict):
         keys = {key: key for key in copy}  # msgspec may reorder the keys of a TypedDict
         return value.keys() == copy.keys() and all(
             is_identical(key, keys[key]) and is_identical(item, copy[key])
@@ -180,7 +180,7 @@ def _children(node: Any, member: UnionMember, path: str) -> list[tuple[Any, Any,
         other = Any if _takes_any_key(cls) else records.MISSING
         return [(item, keys.get(key, other), f"{path}.{key}") for key, item in node.items()]
     hint = describe(Any)._replace(members=(member,), is_open=False)
-    if isinstance(node, dict) != issubclass(member.concrete, dict) or not member.args:
+    if isinstance(node, dict) != issubclass(member.concrete, dict | frozendict) or not member.args:
         return None
     if isinstance(node, dict):
         return [

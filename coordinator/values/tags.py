@@ -12,14 +12,14 @@ from datetime import datetime, time
 from functools import reduce
 from importlib import import_module
 from operator import or_
-from types import NoneType, UnionType
+from types import NoneType
 from typing import Any, Union, get_args, get_origin
 from weakref import WeakValueDictionary
 
 from .scalars import MSGSPEC_SCALARS
 
 COLLECTIONS = (list, tuple, set, frozenset, deque)
-MAPPINGS = (dict, OrderedDict, defaultdict, Counter)
+MAPPINGS = (dict, frozendict, OrderedDict, defaultdict, Counter)
 _BUILTIN: dict[str, Any] = {
     cls.__name__: cls
     for cls in (
@@ -36,7 +36,6 @@ _BUILTIN: dict[str, Any] = {
         *MAPPINGS,
     )
 }
-_UNIONS: dict[Any, str] = {UnionType: "|", Union: "Union"}
 _STORED_TAGS = {
     f"syncpoint.{current}": f"syncpoint.{stored}"
     for current, stored in (
@@ -70,7 +69,7 @@ def name_class(cls: Any) -> Any:
     generic = getattr(cls, "__pydantic_generic_metadata__", {})
     origin = get_origin(cls) or generic.get("origin")
     if origin is not None:
-        head = _UNIONS.get(origin) or name_class(origin)
+        head = "|" if origin is Union else name_class(origin)
         try:
             return [head, *map(name_class, get_args(cls) or generic["args"])]
         except ValueError:
@@ -98,10 +97,8 @@ def find_class(tag: Any, expected: Iterable[type] = ()) -> Any:
     """
     if isinstance(tag, list):
         arguments = tuple(... if item == "..." else find_class(item) for item in tag[1:])
-        if tag[0] == "|":
+        if tag[0] in ("|", "Union"):  # both occur in stored values
             return reduce(or_, arguments)
-        if tag[0] == "Union":
-            return Union.__getitem__(arguments)
         origins = [
             getattr(cls, "__pydantic_generic_metadata__", {}).get("origin") or cls
             for cls in expected

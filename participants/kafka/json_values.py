@@ -75,7 +75,7 @@ def _to_builtins(value: object) -> object:
     if isinstance(value, float):
         number = float(value)
         return number if math.isfinite(number) else _NON_FINITE[str(number)]
-    if isinstance(value, dict):
+    if isinstance(value, dict | frozendict):
         return {key: _to_builtins(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
         return [_to_builtins(item) for item in value]

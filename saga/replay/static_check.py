@@ -22,7 +22,14 @@ import uuid
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from importlib import import_module
-from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
+from types import (
+    BuiltinFunctionType,
+    CodeType,
+    FunctionType,
+    LazyImportType,
+    MethodType,
+    ModuleType,
+)
 from typing import Any
 
 from syncpoint.coordinator.errors import ConfigurationError
@@ -127,7 +134,7 @@ _FUNCTIONS_BY_REPLACEMENT = {
         *(datetime.datetime.now, datetime.datetime.utcnow, datetime.datetime.today),
         datetime.date.today,
     ),
-    "sagas.uuid()": (uuid.uuid1, uuid.uuid4),
+    "sagas.uuid()": (uuid.uuid1, uuid.uuid4, uuid.uuid6, uuid.uuid7),
     "sagas.random()": tuple(
         getattr(random, name) for name in random.__all__ if not name[0].isupper()
     ),
@@ -143,6 +150,8 @@ _REPLACEMENTS = {
     for replacement, functions in _FUNCTIONS_BY_REPLACEMENT.items()
     for function in functions
 }
+
+_LISTED_PACKAGES = sys.stdlib_module_names | {name.partition(".")[0] for name in _CLIENT_NAMES}
 
 _VARIABLE = re.compile("(LOAD|STORE)_(?:FAST|DEREF|GLOBAL)")
 """Matches the names of the instructions that access a variable."""
@@ -205,7 +214,7 @@ def _referenced_names(code: CodeType, enclosing: dict[str, Any]) -> Iterator[tup
                     names[path] = value
                     value = None
                 else:
-                    value = names.get(path)
+                    value = _resolve_lazy_import(names.get(path))
                     yield path, value
         elif instruction.opname == "IMPORT_NAME":
             import_if_known(instruction.argval)
@@ -222,6 +231,20 @@ def _referenced_names(code: CodeType, enclosing: dict[str, Any]) -> Iterator[tup
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield from _referenced_names(constant, names)
+
+
+def _resolve_lazy_import(value: object) -> Any:
+    """Return the value, or what it names if it is a `lazy import` of a listed package.
+
+    Other lazy imports give None. They may be lazy because of an import cycle.
+    """
+    if not isinstance(value, LazyImportType):
+        return value
+    name = repr(value).split("'")[1]  # no attribute has it
+    if name.partition(".")[0] in _LISTED_PACKAGES:
+        with suppress(ImportError):
+            return value.resolve()
+    return None
 
 
 def _is_hashable(value: object) -> bool:

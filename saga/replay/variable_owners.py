@@ -28,7 +28,7 @@ MAX_REFERENCES = 1000
 MAX_LIBRARY_NAMES = 1000
 """Bounds the searches if a library generates the names of its variables."""
 
-_COLLECTIONS = frozenset({dict, defaultdict, list, tuple, set, frozenset})
+_COLLECTIONS = frozenset({dict, frozendict, defaultdict, list, tuple, set, frozenset})
 _CONTAINERS = (
     _COLLECTIONS
     | {SimpleNamespace, CellType, MethodType, partial, property, classmethod, staticmethod}

@@ -239,7 +239,7 @@ class _SchemaTypeBuilder:
 
     def _build_union(self, kinds: list[Any]) -> Any:
         """Return the union of the types, or `Any` if msgspec cannot distinguish them."""
-        union: Any = Union.__getitem__(tuple(kinds))
+        union: Any = Union[*kinds]
         try:
             msgspec.json.Decoder(union)
         except TypeError:

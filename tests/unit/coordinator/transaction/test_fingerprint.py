@@ -204,6 +204,7 @@ EQUAL_ARGUMENTS = {
     "fractions": (0.5, Decimal("0.50")),
     "sets": ({"a", "b", "c"}, {"c", "b", "a"}),
     "dicts": ({"a": 1, "b": [2.5]}, {"b": [2.5], "a": 1}),
+    "frozen dicts": (frozendict(a=1, b=2), frozendict(b=2, a=1)),
     "keys": ({1: "a", 2: "b"}, {2: "b", 1: "a"}),
     "zones": (
         datetime(2026, 1, 1, 12, tzinfo=UTC),

@@ -25,6 +25,7 @@ from pydantic import BaseModel, ConfigDict, Field, PrivateAttr, RootModel, Secre
 
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.values import stored, tags
+from syncpoint.coordinator.values.codec import ValueCodec
 from syncpoint.saga.serialization.values import RecordedByNewerCode, RecordedValueCodec
 
 LISBON = ZoneInfo("Europe/Lisbon")
@@ -45,7 +46,7 @@ def fingerprint(value):
         return type(value), [fingerprint(getattr(value, f.name)) for f in dataclasses.fields(value)]
     if isinstance(value, msgspec.Struct):
         return type(value), fingerprint(msgspec.structs.astuple(value))
-    if isinstance(value, dict):
+    if isinstance(value, dict | frozendict):
         return type(value), [fingerprint(pair) for pair in value.items()]
     if isinstance(value, set | frozenset):
         return type(value), sorted(repr(fingerprint(item)) for item in value)
@@ -261,6 +262,9 @@ EXAMPLES = [
         (Row, {"at": AMBIGUOUS}),
         (Sequence[int], (1, 2)),
         (Mapping[str, int], OrderedDict(b=1, a=2)),
+        (Mapping[str, int], frozendict(b=1, a=2)),
+        (frozendict[str, Slot], frozendict(a=Slot(AMBIGUOUS))),
+        (frozendict[str, Any], frozendict(a=Size.SMALL)),
         (dict[str, list[int]], defaultdict(list, a=[1])),
         (dict[tuple[int, int], Size], {(1, 2): Size.SMALL}),
         (str, Size.SMALL),
@@ -430,3 +434,16 @@ def test_unknown_field_is_never_dropped_and_a_missing_one_gets_its_default(conta
         before.decode(after.encode((at, {"a": [Box(new(cents=1, voucher=2))]})))
     _, upgraded = after.decode(before.encode((at, {"a": [Box(old(cents=1))]})))
     assert upgraded == {"a": [Box(new(cents=1))]}
+
+
+@pytest.mark.parametrize("head", ["|", "Union"])
+def test_both_stored_tags_of_a_union_are_read(head):
+    assert tags.find_class(["list", [head, "int", "str"]]) == list[int | str]
+
+
+type Nested = int | list[Nested]
+
+
+def test_recursive_type_alias_is_rejected():
+    with pytest.raises(TypeError, match="its type alias refers to itself"):
+        ValueCodec(Nested)
