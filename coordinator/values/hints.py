@@ -9,7 +9,7 @@ import typing
 from annotationlib import Format, get_annotations
 from collections import abc
 from functools import lru_cache
-from types import NoneType, UnionType
+from types import NoneType
 from typing import Any, Literal, NamedTuple, TypeVar, Union, get_args, get_origin
 
 UNRESOLVED_ERRORS = (NameError, AttributeError, ImportError)
@@ -108,7 +108,7 @@ class TypeHint(NamedTuple):
     def _union(self, options: list[Any]) -> Any:
         if not options or self.is_open:
             options = [*options, Any]
-        return options[0] if len(options) == 1 else Union.__getitem__(tuple(options))
+        return options[0] if len(options) == 1 else Union[*options]
 
 
 def describe(annotation: Any) -> TypeHint:
@@ -134,7 +134,7 @@ def _flatten(annotation: Any) -> list[UnionMember | None]:
     args = get_args(annotation)
     if annotation is None:
         return [UnionMember(NoneType)]
-    if origin in (Union, UnionType):
+    if origin is Union:
         return [leaf for arg in args for leaf in _flatten(arg)]
     if origin is Literal:
         return [UnionMember(cls) for cls in dict.fromkeys(map(type, args))]
