@@ -102,7 +102,9 @@ class SlowTransactionWatch:
         for name, xids in unknown.items():
             participant = self._participants().get(name)
             running = self._identifying.get(name)
-            if isinstance(participant, SessionControl) and (running is None or running.done()):
+            if participant is None or (running is not None and not running.done()):
+                continue
+            if isinstance(participant, SessionControl):
                 self._identifying[name] = self._spawn(self._identify(participant, xids))
 
     async def _identify(self, participant: SessionControl, xids: Sequence[Xid]) -> None:

@@ -141,19 +141,26 @@ async def _find_locks(
     return holdings
 
 
+def _get_session_control(engine: TransactionEngine, name: str) -> SessionControl | None:
+    if name not in engine.participants:
+        return None
+    participant = engine.participants[name]
+    return participant if isinstance(participant, SessionControl) else None
+
+
 async def _find_sessions(
     engine: TransactionEngine,
     name: str,
     sessions: Mapping[Xid, BranchSession],
     unreachable: Collection[str],
 ) -> list[Holding]:
-    participant = engine.participants.get(name)
+    participant = _get_session_control(engine, name)
     states: dict[Xid, InspectedSession] = {}
     local = {x: s for x, s in sessions.items() if not engine.locator.means_another(name, x.member)}
     problems = dict.fromkeys(sessions.keys() - local.keys(), "that is another database here")
     if name in unreachable:
         problems |= dict.fromkeys(local, "the database cannot be reached")
-    elif not isinstance(participant, SessionControl):
+    elif participant is None:
         problems |= dict.fromkeys(local, "the database is not available here")
     elif local:
         try:
@@ -223,10 +230,10 @@ def _confirm(
 
 
 async def _release(engine: TransactionEngine, holding: Holding) -> None:
-    participant = engine.participants.get(holding.holder.participant)
+    participant = _get_session_control(engine, holding.holder.participant)
     if holding.ticket is not None:
         await release_ticket(engine.log, holding.ticket)
-    elif holding.xid and holding.session and isinstance(participant, SessionControl):
+    elif holding.xid and holding.session and participant is not None:
         async with asyncio.timeout(QUERY_TIMEOUT):
             await participant._end_session(holding.xid, holding.session)
 

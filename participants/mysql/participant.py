@@ -477,7 +477,7 @@ class MySQL:
         return [Branch(xid, self._name) for xid in xids]
 
     async def _end_overdue_sessions(self) -> int:
-        """End the unprepared branches that have passed their deadline; see `SessionControl`."""
+        """End the unprepared branches that have passed their deadline; see `SessionTerminator`."""
         database = self._require_open().database
         return len(await database.run(partial(end_overdue_sessions, self._log)))
 
