@@ -127,6 +127,7 @@ def test_locks_that_remain_are_shown_until_they_are_free(
             return page.locator(f'main tbody tr:has(a[href$="{transaction}"])').count()
 
         assert [count_rows(state) for state in ("", "in-flight", "aborted")] == [1, 1, 0]
+        assert count_rows("&ended=true") == 1  # the tab All
         query(database, f"SELECT pg_terminate_backend({session})")
         until_blocking(lambda: (count_rows("in-flight"), count_rows("aborted")) == (0, 1))
         page.goto("/")
