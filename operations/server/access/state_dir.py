@@ -123,7 +123,8 @@ class StateDirectory:
     ) -> tuple[AccessToken, str]:
         """Create a token, recording the action in the audit log first."""
         self.create()
-        target = f"{name}, {role}, for {days:g} days"
+        unit = "day" if days == 1 else "days"
+        target = f"{name}, {role}, for {days:g} {unit}"
         if may_start is not None:
             target += f", {describe_start_limit(may_start)}"
         with self.audit.action_sync(by, "create token", target):
