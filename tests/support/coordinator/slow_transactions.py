@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest.mock import patch
 
+from syncpoint.coordinator.engine.branch_sessions import BranchSessionLister
 from syncpoint.coordinator.engine.work_report import PUBLISH_AFTER_SECONDS
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
@@ -17,7 +18,7 @@ def slow_transactions() -> Iterator[None]:
 
     async def list_and_commit(transaction: RunningTransaction) -> None:
         transaction.engine.reporter._publish_in_flight(
-            transaction.loop.time() + 2 * PUBLISH_AFTER_SECONDS
+            transaction.loop.time() + 2 * PUBLISH_AFTER_SECONDS, BranchSessionLister({}, {})
         )
         await commit(transaction)
 
