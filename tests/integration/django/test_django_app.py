@@ -17,9 +17,12 @@ MODELS = """
     from django.db import models
     from syncpoint.django import coordinator, sagas as _
 
-    from orders import sagas
+    from orders.sagas import confirm
 
     class Order(models.Model):
+        class Status(models.TextChoices):
+            CONFIRMED = "confirmed"
+
         status = models.TextField(default="new")
 """
 SAGAS = """
@@ -29,11 +32,11 @@ SAGAS = """
 
     @sagas.saga
     def confirm(order_id: int) -> None:
-        mark(order_id)
+        mark(order_id, models.Order.Status.CONFIRMED)
 
     @sagas.step(transactional=True, pivot=True)
-    def mark(order_id: int) -> None:
-        models.Order.objects.filter(pk=order_id).update(status="confirmed")
+    def mark(order_id: int, status: models.Order.Status) -> None:
+        models.Order.objects.filter(pk=order_id).update(status=status)
 """
 OPENING_APP = """
     from django.apps import AppConfig
@@ -73,6 +76,12 @@ MISTAKES = [
     ({"log": "postgres-ql://log:s3cret-word@db/shop"}, "E006", "", "log"),
     ({"services": {"urls": "http://stock"}}, "E001", "['secret']", "argument of Services"),
     ({"services": {"urls": "http://stock", "secret": "s3cret-word"}}, "E006", "['services']", "16"),
+    (
+        {"services": {"urls": ["http://stock"], "secret": SECRET, "refusals": [500]}},
+        "E006",
+        "['services']",
+        "500 cannot be a refusal",
+    ),
     ({"settings": {"timout": 5}}, "E002", "['timout']", "did you mean 'timeout'?"),
     ({"settings": {"timeout": "5"}}, "E006", "['settings']", "timeout"),
     ({"sagas": {"run": "0"}}, "E003", "['run']", "True or False"),
@@ -197,6 +206,22 @@ def test_discovery_skips_only_modules_of_channels(tmp_path):
     project.execute("""
         import sys
         assert {"mixed.consumers", "nested.consumers", "nested.sagas"} <= sys.modules.keys()
+    """)
+
+
+@pytest.mark.parametrize(("in_models", "in_sagas"), [("lazy from", "from"), ("from", "lazy from")])
+def test_lazy_import_lets_models_and_sagas_import_each_other(tmp_path, in_models, in_sagas):
+    project = AppProject(tmp_path)
+    project.install()
+    models = MODELS.replace("from orders.sagas", f"{in_models} orders.sagas")
+    sagas = SAGAS.replace("from orders import models", f"{in_sagas} orders.models import Order")
+    project.append("orders/models.py", models)
+    project.append("orders/sagas.py", sagas.replace("models.Order", "Order"))
+    project.execute("""
+        from orders import models
+
+        call_command("check", "--tag", "syncpoint")
+        assert models.confirm.name == "confirm"
     """)
 
 

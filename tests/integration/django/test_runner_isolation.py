@@ -115,8 +115,16 @@ def test_runner_gives_each_test_an_empty_log(shop, form, arguments):
     shop.check_untouched()
 
 
-@pytest.mark.parametrize("method", ["fork", long("spawn")])
-def test_parallel_runner_closes_a_coordinator_that_opened_at_startup(shop, method, tmp_path):
+@pytest.mark.parametrize(
+    ("method", "form"),
+    [
+        ("forkserver", "app"),
+        ("fork", "explicit"),
+        long("forkserver", "explicit"),
+        long("spawn", "explicit"),
+    ],
+)
+def test_parallel_runner_closes_a_coordinator_that_opened_at_startup(shop, method, form, tmp_path):
     (tmp_path / "manage.py").write_text(
         "import multiprocessing\n"
         "from django.core.management import execute_from_command_line\n"
@@ -124,7 +132,7 @@ def test_parallel_runner_closes_a_coordinator_that_opened_at_startup(shop, metho
         f"    multiprocessing.set_start_method({method!r})\n"
         "    execute_from_command_line()\n"
     )
-    shop.variables |= {"OPEN_AT_START": "1", "PYTHONPATH": str(tmp_path)}
+    shop.variables |= {"FORM": form, "OPEN_AT_START": "1", "PYTHONPATH": str(tmp_path)}
     shop.test_settings["NAME"] = f"custom_{shop.name}"
     assert re.search(ALL_PASSED, shop.run("manage", "test", CASES, "--parallel", "2"))
     shop.check_untouched()
