@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -127,7 +128,7 @@ def get_timeout_message(url: str, body: Callable[[PostgreSQL, str], Any], hold: 
     async def run() -> str:
         async with coordinator:
             with hold or deadline_while_waiting(url), pytest.raises(TransactionAborted) as raised:
-                if asyncio.iscoroutinefunction(body):
+                if inspect.iscoroutinefunction(body):
                     await call(accounts, url)
                 else:
                     await asyncio.to_thread(call, accounts, url)

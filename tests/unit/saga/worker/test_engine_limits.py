@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import inspect
 import uuid
 from contextlib import suppress
 from contextvars import ContextVar
@@ -81,7 +82,7 @@ class Shop:
             reserve()
             body(self)
 
-        is_async = asyncio.iscoroutinefunction(body)
+        is_async = inspect.iscoroutinefunction(body)
         self.order = sagas.saga(name="order")(order if is_async else blocking_order).with_id("1")
         self.charge = charge
         self.poll = poll

@@ -46,7 +46,7 @@ RUNNERS = {
     "def": None,
     "to_thread": asyncio.to_thread,
     "executor": run_in_own_pool,
-    "anyio": run_sync,
+    "anyio": lambda function: run_sync(function, abandon_on_cancel=True),
     "asgiref": lambda function: sync_to_async(function)(),
 }
 every_runner = pytest.mark.parametrize("runner", RUNNERS.values(), ids=list(RUNNERS))
@@ -136,6 +136,19 @@ async def test_compensation_waits_for_thread(hotel, runner, options):
             await handle.cancel("not needed")
         await hotel.expect_compensation(handle)
         await until(lambda: not attempt_threads._get_table(os.getpid())[0])
+    assert hotel.calls == ["begin", "end", "undo"]
+
+
+async def test_compensation_waits_for_step_whose_cancellation_anyio_delays(hotel):
+    trip = hotel.define(run_sync)
+    async with hotel.coordinator:
+        handle = await trip.start()
+        await until(lambda: hotel.calls)
+        await handle.cancel("not needed")
+        await until(lambda: any(task.cancelling() for task in asyncio.all_tasks()))
+        hotel.proceed.set()
+        with pytest.raises(SagaCompensated):
+            await handle.result()
     assert hotel.calls == ["begin", "end", "undo"]
 
 
