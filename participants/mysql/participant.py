@@ -509,7 +509,7 @@ class MySQL:
         return None if own is None else own.describe()
 
     def find_session(self, xid: Xid) -> _BranchSession | None:
-        """Identify the session of a running branch; see `SessionControl`."""
+        """Identify the session of a running branch; see `RunningBranchReporter.find_session`."""
         if (activity := self.describe_branch(xid)) is None:
             return None
         return _BranchSession(self.name, xid.branch, int(activity.session.partition("@")[0]))
