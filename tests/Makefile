@@ -190,7 +190,7 @@ torture-consumers: setup  ## MINUTES=5 SEED=7 PLANTED=no-fence: check exactly on
 torture-lras: setup  ## ACTIONS=1000 KILLS=30: check that LRAs close or cancel consistently under random kills
 	@$(BIN)/python -m tests.faults.torture.lras --actions $(or $(ACTIONS),1000) --kills $(or $(KILLS),30)
 
-tck: setup  ## TESTS=TckTests KILL_EVERY=4: the test suite of MicroProfile LRA; needs Java 25 and Maven
+tck: setup  ## TESTS=TckTests KILL_EVERY=4: the test suite of MicroProfile LRA; needs Java 25 and Maven 3.10
 	@$(BIN)/python -m tests.faults.tck $(if $(TESTS),--tests $(TESTS)) \
 	    $(if $(KILL_EVERY),--kill-every $(KILL_EVERY))
 

@@ -147,7 +147,7 @@ def bench(
     Starts its own two servers. The sequential transfers update one database after the other, on
     psycopg and through SQLAlchemy. Their baseline is the same libraries with two plain commits.
     Beside it are the floor, a crash-safe commit written by hand in five messages, and Narayana, if
-    Java 17 and Maven are installed.
+    Java 25 and Maven are installed.
     The two-way transfers deadlock across the databases; their baseline locks in one order.
 
     Further parts measure transfers that use both databases in parallel; the decision log alone;

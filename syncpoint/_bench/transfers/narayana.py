@@ -42,7 +42,7 @@ JOURNAL_FLUSHES_PER_SECOND = 4000
 MAX_WARM_UP_SECONDS = 5.0
 """Limit of the warm-up, which otherwise lasts twice the measurement, for the JIT compiler."""
 
-_MIN_JAVA_VERSION = 17
+_MIN_JAVA_VERSION = 25
 _PROGRAM = Path(__file__).with_name("Narayana.java")
 _PROJECT = Path(__file__).with_name("narayana.pom.xml")
 

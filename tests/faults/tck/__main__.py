@@ -6,7 +6,7 @@
     make tck KILL_EVERY=4           # while the daemon that answers is killed every four seconds
 
 The participants run in WildFly, the coordinators are two daemons on one log. Camel and Quarkus
-run afterwards against one daemon, which is not killed. Needs Java 17 and Maven. The exit code
+run afterwards against one daemon, which is not killed. Needs Java 25 and Maven 3.10. The exit code
 is 1 if a test has failed.
 """
 

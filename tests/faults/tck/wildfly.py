@@ -11,7 +11,7 @@ from pathlib import Path
 from syncpoint.coordinator.errors import ConfigurationError
 
 VERSION = "39.0.1.Final"
-_GET = "org.apache.maven.plugins:maven-dependency-plugin:3.6.1:copy"
+_GET = "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy"
 _SETUP = """\
 embed-server --server-config=standalone-microprofile.xml
 /extension=org.wildfly.extension.microprofile.lra-participant:add
@@ -23,7 +23,7 @@ stop-embedded-server
 def prepare(directory: Path) -> Path:
     """Install WildFly below the given directory if necessary, and return its home."""
     if shutil.which("mvn") is None or shutil.which("java") is None:
-        raise ConfigurationError("the suite needs Java 17 and Maven: install openjdk-17-jdk, maven")
+        raise ConfigurationError("the suite needs Java 25 and Maven 3.10 on the PATH")
     home = directory / f"wildfly-{VERSION}"
     participants = home / "participants"
     if participants.exists():

@@ -73,15 +73,15 @@ def test_narayana_bench_detects_lost_money_or_failed_client(
 @pytest.mark.parametrize(
     ("mvn", "said"),
     [
-        (None, "there is no program `mvn`: install Maven and a JDK of Java 17 or newer"),
+        (None, "there is no program `mvn`: install Maven and a JDK of Java 25 or newer"),
         pytest.param(
             "echo JAVA_HOME is not defined; exit 1",
-            "Maven failed: JAVA_HOME is not defined: install Maven and a JDK of Java 17 or newer",
+            "Maven failed: JAVA_HOME is not defined: install Maven and a JDK of Java 25 or newer",
             marks=pytest.mark.long,
         ),
         pytest.param(
             "echo 'Java version: 11.0.2, vendor: N/A, runtime: /opt/java 11'",
-            "Maven runs with Java 11 in /opt/java 11: install Maven and a JDK of Java 17 or newer, "
+            "Maven runs with Java 11 in /opt/java 11: install Maven and a JDK of Java 25 or newer, "
             "and let JAVA_HOME name it",
             marks=pytest.mark.long,
         ),
