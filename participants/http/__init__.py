@@ -1,6 +1,6 @@
 """Propagate transactions across services that call each other over HTTP.
 
-Supported are FastAPI from 0.123.6, Starlette from 0.50, Flask from 3.1, Django from 6.1, httpx
+Supported are FastAPI from 0.123.6, Starlette from 0.50, Flask from 3.1, Django from 6.1.3, httpx
 from 0.28, requests from 2.32.3 and aiohttp from 3.14.4.
 
 A called service holds no session between its response and the decision. The caller sends the
