@@ -30,6 +30,7 @@ TABLES = {
     "public.syncpoint_position",
     "public.syncpoint_dead_letter",
     "public.syncpoint_retry_request",
+    "public.syncpoint_saga_outbox",
 }
 
 SHOP = """

@@ -653,8 +653,9 @@ class AtomicRequests(TransactionTestCase):
     def test_caught_error_does_not_hide_the_loss_of_other_writes(self):
         def insert_twice(model):
             Order.objects.create(name="lamp")
+            model.objects.create(name="desk")
             with suppress(IntegrityError):
-                model.objects.bulk_create([model(name="desk"), model(name="desk")])
+                model.objects.create(name="desk")
 
         self.install()
         with pytest.raises(TransactionAborted, match="marked for rollback"):
