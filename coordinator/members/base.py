@@ -71,6 +71,8 @@ class InFlightTransaction(msgspec.Struct, frozen=True):
     """Those of `locks` that its function has acquired with `lock=`. None in release 0.9.0."""
     called: tuple[str, ...] = ()
     """Those of `branches` that called services have prepared."""
+    has_exited: bool = False
+    """True in `Heartbeat.silent_work` if its process is known to have exited."""
 
 
 class MemberCounters(msgspec.Struct, frozen=True):
@@ -224,7 +226,7 @@ class Heartbeat(msgspec.Struct, frozen=True):
     silent_work: Mapping[MemberId, Sequence[InFlightTransaction]] = msgspec.field(
         default_factory=dict
     )
-    """The last transactions and calls of members that it presumes dead, but may only be frozen."""
+    """The last transactions and calls of members that it presumes dead; see `silent_work`."""
 
 
 class Assignment(msgspec.Struct, frozen=True):

@@ -31,7 +31,7 @@ from ..stores.operations import (
     KVTransactionResult,
     OperationResult,
 )
-from .base import Heartbeat, advance_clock
+from .base import Heartbeat, InFlightTransaction, advance_clock
 from .keys import (
     KEEPALIVE_SECONDS,
     MemberKeys,
@@ -40,6 +40,7 @@ from .keys import (
     parse_member_id,
 )
 from .processes import ProcessIdentity, has_pid_exited, identify_process, is_local
+from .silent_work import list_releasable
 
 MIN_FAILURE_TIMEOUT = 1.0
 """The minimum `failure_detection_timeout`. After this silence a member loses its duties, though
@@ -199,13 +200,14 @@ class FailureDetector:
         ]
 
     @property
-    def silent(self) -> dict[MemberId, Heartbeat]:
-        """The members that are presumed dead, although their processes may still exist."""
-        return {
-            member: observed.heartbeat
+    def silent(self) -> dict[MemberId, list[InFlightTransaction]]:
+        """The work of the members that are presumed dead, as far as it may still hold locks."""
+        work = {
+            member: list_releasable(observed.heartbeat, has_exited=not observed.dead_after)
             for member, observed in self._members.items()
-            if observed.is_dead and observed.dead_after and member != self._own
+            if observed.is_dead and member != self._own
         }
+        return {member: flights for member, flights in work.items() if flights}
 
     @property
     def is_settled(self) -> bool:

@@ -10,6 +10,8 @@ A heartbeat is written in place, which keeps the locked file. A checksum reveals
 Each member watches only the next one by name, and deletes its file when it dies. All others notice
 that from the directory's mtime, so the cost does not grow with the number of members. Reports of
 lock waits are in a subdirectory, so that they leave this mtime alone.
+
+A dead member's file is renamed instead while its sessions may still hold locks; see `silent_work`.
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from ..errors import ConfigurationError, LogFull, LogUnavailable, ProtocolError
 from ..model import MemberId
@@ -35,14 +38,17 @@ from .base import (
     POLL_SECONDS,
     Assignment,
     Heartbeat,
+    InFlightTransaction,
     advance_clock,
     check_can_join,
 )
+from .silent_work import list_releasable, measure_lifetime
 
 with contextlib.suppress(ImportError):  # POSIX only
     import fcntl
 
 _JOINING = ".joining-"
+_EXITED = ".exited-"
 _READ_BYTES = 64 * 1024
 _MTIME_RESOLUTION_NS = 50_000_000
 """A directory that changed this recently may change again without a new mtime."""
@@ -218,12 +224,33 @@ class FileMembership:
                 heartbeat = self._probe(self.directory / name)
                 if heartbeat is not None and MEMBER_ID_PATTERN.fullmatch(name):
                     alive[MemberId(name)] = heartbeat
+            # A file that this scan has just renamed is listed under its former name.
+            ended = {MemberId(name.removeprefix(_EXITED)) for name in names} - alive.keys()
+            work = {
+                member: flights
+                for member in filter(MEMBER_ID_PATTERN.fullmatch, ended)
+                if (flights := self._read_exited(member))
+            }
+        if work and self._member in alive:
+            alive[self._member] = replace(alive[self._member], silent_work=work)
         self._last_seen = alive
         self._changed_ns = changed_ns if is_settled else 0
         return dict(alive)
 
+    def _read_exited(self, member: MemberId) -> list[InFlightTransaction]:
+        """Return the work of a dead member, or delete its file once that has expired."""
+        path = self.directory / f"{_EXITED}{member}"
+        try:
+            flights = _list_exited_work(path.read_bytes())
+        except FileNotFoundError:
+            return []
+        if time.time() < _modified_at(path) + measure_lifetime(flights):
+            return flights
+        path.unlink(missing_ok=True)
+        return []
+
     def _probe(self, path: Path) -> Heartbeat | None:
-        """Return a live member's heartbeat. For a dead one, delete its file and return None."""
+        """Return a live member's heartbeat. For a dead one, remove its file and return None."""
         try:
             descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         except FileNotFoundError:
@@ -233,7 +260,11 @@ class FileMembership:
         except BlockingIOError:
             return self._read(descriptor, MemberId(path.name))
         else:
-            path.unlink(missing_ok=True)
+            with contextlib.suppress(FileNotFoundError):  # another member was faster
+                if not path.name.startswith(_JOINING) and _list_exited_work(_read_all(descriptor)):
+                    path.rename(path.with_name(f"{_EXITED}{path.name}"))
+                else:
+                    path.unlink()
             return None
         finally:
             os.close(descriptor)
@@ -272,6 +303,11 @@ class FileMembership:
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
+
+
+def _list_exited_work(data: bytes) -> list[InFlightTransaction]:
+    heartbeat = _decode(data)
+    return [] if heartbeat is None else list_releasable(heartbeat, has_exited=True)
 
 
 def _modified_at(path: Path) -> float:

@@ -1,8 +1,9 @@
 """What members were running when they were presumed dead. No I/O.
 
-Such a member may only be frozen, and its sessions then still hold locks. Its key is deleted, so
-those who saw it keep its work for an operator's abort. The watcher that deletes the key also stores
-that work, for processes that join later, such as the operator's next command.
+Such a member may only be frozen, and its sessions then still hold locks. So does a session of a
+process that has exited, until its statement ends. The member's key is deleted, so those who saw it
+keep its work for an operator's abort. The watcher that deletes the key also stores that work, for
+processes that join later, such as the operator's next command.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 import msgspec
+from msgspec.structs import replace
 
 from ..model import MemberId
 from .base import Heartbeat, InFlightTransaction
@@ -18,6 +20,20 @@ OVERDUE_BRANCH_SECONDS = 10.0
 """The time after a deadline within which recovery ends the sessions of a silent member."""
 MAX_TRANSACTIONS = 200
 """Keeps the heartbeats that repeat this work small."""
+
+
+def list_releasable(heartbeat: Heartbeat, *, has_exited: bool) -> list[InFlightTransaction]:
+    """Return the transactions and calls of a member's last heartbeat that an abort can release."""
+    return [
+        replace(flight, has_exited=has_exited)
+        for flight in (*heartbeat.in_flight, *heartbeat.calls)
+        if flight.sessions or flight.own_locks
+    ]
+
+
+def measure_lifetime(flights: Iterable[InFlightTransaction]) -> float:
+    """Return for how many seconds after its heartbeat this work may hold locks."""
+    return max((flight.seconds_left + OVERDUE_BRANCH_SECONDS for flight in flights), default=0.0)
 
 
 class _MemberWork(msgspec.Struct, frozen=True):
@@ -37,13 +53,10 @@ class SilentWork:
     def __bool__(self) -> bool:
         return bool(self._entries)
 
-    def remember(self, silent: Mapping[MemberId, Heartbeat], now_ms: int) -> None:
-        """Keep the transactions and calls that an abort can release."""
-        for member, heartbeat in silent.items():
-            listed = (*heartbeat.in_flight, *heartbeat.calls)
-            if flights := [flight for flight in listed if flight.sessions or flight.own_locks]:
-                seconds = max(flight.seconds_left for flight in flights) + OVERDUE_BRANCH_SECONDS
-                self._add(member, _MemberWork(flights, now_ms + int(seconds * 1000)))
+    def remember(self, silent: Mapping[MemberId, list[InFlightTransaction]], now_ms: int) -> None:
+        """Keep each member's `list_releasable`."""
+        for member, flights in silent.items():
+            self._add(member, _MemberWork(flights, now_ms + int(measure_lifetime(flights) * 1000)))
 
     def forget(self, alive: Iterable[MemberId]) -> None:
         """Drop the work of members that report it themselves again."""
@@ -71,6 +84,7 @@ class SilentWork:
             self._add(member, entry)
 
     def _add(self, member: MemberId, entry: _MemberWork) -> None:
-        room = MAX_TRANSACTIONS - sum(len(each.flights) for each in self._entries.values())
-        if room > 0:
-            self._entries.setdefault(member, _MemberWork(entry.flights[:room], entry.expires_ms))
+        """Make room by dropping the earliest members, whose sessions have most likely ended."""
+        self._entries.setdefault(member, replace(entry, flights=entry.flights[:MAX_TRANSACTIONS]))
+        while sum(len(each.flights) for each in self._entries.values()) > MAX_TRANSACTIONS:
+            del self._entries[next(iter(self._entries))]

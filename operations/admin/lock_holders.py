@@ -8,7 +8,7 @@ A heartbeat may be outdated, so each of them is first compared with its server o
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 
 import msgspec
@@ -50,13 +50,15 @@ class LockHolder(msgspec.Struct, frozen=True):
     """A branch in `participant`, or the `lock` of a function, that a transaction may still hold.
 
     `session` is the server's id of the branch's session, or 0 if it is unknown. `problem` says why
-    this process cannot release it, and is empty if no reason is known.
+    this process cannot release it, and is empty if no reason is known. `is_confirmed` is False if
+    neither its server nor the log has shown that it is still held.
     """
 
     participant: str = ""
     session: int = 0
     lock: str = ""
     problem: str = ""
+    is_confirmed: bool = True
 
     def describe(self) -> str:
         """Return its name and problem, without a final period."""
@@ -103,16 +105,17 @@ async def find_holdings(
     """Return what the work holds, or may hold. Raises `LogUnavailable`."""
     sessions: dict[str, dict[Xid, BranchSession]] = {}
     holdings = []
+    exited = {member for member, flight in work if flight.has_exited}
     for member, flight in work:
         for session in flight.sessions:
             xid = Xid(engine.identity.id, member, flight.transaction, session.branch)
-            sessions.setdefault(session.participant, {})[xid] = session
-        if flight.phase == Phase.ACTIVE:
+            if session.session or member not in exited:  # a hidden one cannot be checked
+                sessions.setdefault(session.participant, {})[xid] = session
+        if flight.phase == Phase.ACTIVE and member not in exited:
             known = {*flight.called, *(session.participant for session in flight.sessions)}
-            holdings += [
-                Holding(LockHolder(name, problem="only its owner can end it"), flight.transaction)
-                for name in sorted(set(flight.branches) - known)
-            ]
+            for name in sorted(set(flight.branches) - known):
+                holder = LockHolder(name, problem="only its owner can end it", is_confirmed=False)
+                holdings.append(Holding(holder, flight.transaction))
         holdings += await _find_locks(engine, member, flight)
     await engine.locator.load_members(
         (name, xid.member)
@@ -120,13 +123,17 @@ async def find_holdings(
         for xid in listed
         if name in engine.locator.identities
     )
-    queries = (_find_sessions(engine, *each, unreachable) for each in sorted(sessions.items()))
+    queries = (
+        _find_sessions(engine, *each, unreachable, exited) for each in sorted(sessions.items())
+    )
     return [each for found in await asyncio.gather(*queries) for each in found] + holdings
 
 
 async def _find_locks(
     engine: TransactionEngine, member: MemberId, flight: InFlightTransaction
 ) -> list[Holding]:
+    if flight.has_exited and flight.locks and await engine.members.find_holder(member) is None:
+        return []  # the next holder does not wait for a process that has certainly ended
     holdings = []
     for name in flight.locks:
         held = (await engine.log.read_key(Claim(LOCKS, name))).attempt
@@ -153,6 +160,7 @@ async def _find_sessions(
     name: str,
     sessions: Mapping[Xid, BranchSession],
     unreachable: Collection[str],
+    exited: Collection[MemberId],
 ) -> list[Holding]:
     participant = _get_session_control(engine, name)
     states: dict[Xid, InspectedSession] = {}
@@ -168,12 +176,14 @@ async def _find_sessions(
                 states.update(await participant._inspect_sessions(local))
         except Exception as error:
             problems |= dict.fromkeys(local, one_line(error) or "the database does not respond")
-    states |= {xid: InspectedSession(sessions[xid], problem) for xid, problem in problems.items()}
+    for xid, problem in problems.items():
+        if xid.member not in exited:  # such a session has usually ended with its process
+            states[xid] = InspectedSession(sessions[xid], problem)
     holdings = []
     for xid, state in sorted(states.items(), key=lambda item: item[0].branch):
         is_proven = not sessions[xid].needs_transaction
         problem = state.problem or ("" if is_proven else _UNPROVEN)
-        holder = LockHolder(name, state.session.session, problem=problem)
+        holder = LockHolder(name, state.session.session, problem=problem, is_confirmed=not problem)
         session = None if state.problem else state.session
         holdings.append(Holding(holder, xid.transaction, xid, session, is_proven=is_proven))
     return holdings
@@ -238,6 +248,7 @@ async def _release(engine: TransactionEngine, holding: Holding) -> None:
             await participant._end_session(holding.xid, holding.session)
 
 
-def describe_holders(holders: Iterable[LockHolder]) -> str:
+def describe_holders(holders: Collection[LockHolder]) -> str:
     """Return a sentence that names the holders, without a final period."""
-    return f"its locks are not free yet: {'; '.join(holder.describe() for holder in holders)}"
+    verb = "are not" if any(holder.is_confirmed for holder in holders) else "may not be"
+    return f"its locks {verb} free yet: {'; '.join(holder.describe() for holder in holders)}"

@@ -27,6 +27,7 @@ from syncpoint.coordinator.engine.recovery.rules import (
 from syncpoint.coordinator.engine.recovery.sweeps import read_record, scan_participants
 from syncpoint.coordinator.errors import (
     ConfigurationError,
+    LogUnavailable,
     OutcomeUnknown,
     TransactionError,
     one_line,
@@ -305,7 +306,11 @@ async def _abort(
     try:
         held, unreachable = await find_branches()
         pending = "" if order.dry_run else await _roll_back(engine, order.transaction, held)
-        holders = await freeing if freeing else []
+        holders: list[LockHolder] = []
+        try:
+            holders = await freeing if freeing else []
+        except LogUnavailable as error:
+            pending = pending or f"it is unknown whether its locks are free: {one_line(error)}"
     finally:
         await stop_tasks([freeing] if freeing else [])
     for name, cause in sorted(unreachable.items()):
@@ -341,7 +346,7 @@ async def _describe_abort(
     engine: TransactionEngine, order: ResolveOrder, held: list[Branch]
 ) -> bytes:
     """Return the description for the abort's record, which outlasts branches and heartbeats."""
-    engine.names.observe(await engine.members.alive(promptly=True))
+    engine.names.observe(await engine.members.peek())  # a frozen owner must not delay the abort
     xids = [branch.xid for branch in held]
     reason = AbortReason(AbortCause.OPERATOR, message=f"{order.by}: {order.reason}")
     return await engine.names.describe_abort(order.transaction, reason, xids)

@@ -3,21 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 import threading
 from contextlib import asynccontextmanager, suppress
 
 import psycopg
 import pytest
 
-from syncpoint import Sagas, Status, TransactionAborted, TransactionError
+from syncpoint import (
+    Coordinator,
+    LogUnavailable,
+    Sagas,
+    Status,
+    TransactionAborted,
+    TransactionError,
+)
 from syncpoint._operations.admin.collect import take_snapshot
 from syncpoint._operations.admin.detail import describe_transaction
-from syncpoint._operations.admin.lock_holders import list_open_work
-from syncpoint._operations.admin.resolve import ResolveRejected, parse_order, resolve
+from syncpoint._operations.admin.resolve import ResolveRejected
 from syncpoint.coordinator.engine.slow_transactions import SlowTransactionWatch
 from tests.integration.commands.running import run_in_thread
-from tests.support.operations import hanging_owner
+from tests.support.operations.aborts import abort, find_published, owner_process, waiting_client
 from tests.support.operations.hanging_owner import (
     DEBIT,
     LOCK,
@@ -30,48 +35,17 @@ from tests.support.participants.http.services import open_shop
 from tests.support.participants.mysql.clients import balance, is_running
 from tests.support.proxy import Proxy
 from tests.support.servers.pgbouncer import Pgbouncer
-from tests.support.servers.postgres import query
+from tests.support.servers.postgres import new_log, query
 from tests.support.servers.signals import resume, suspend_process
 from tests.support.waiting import until
 
 BOUND = 5.0
-WAITING = "SELECT 1 FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
 BALANCE = "SELECT balance FROM account WHERE id = 'alice'"
 
 
 @pytest.fixture
 def log(tmp_path):
     return f"sqlite:///{tmp_path}/log.db"
-
-
-async def abort(operator, transaction, **options):
-    order = parse_order(transaction, "abort", None, "it blocks others", by="ann")
-    return await resolve(operator, order, **options)
-
-
-async def find_published(operator, *, count=1, is_identified=True):
-    """Wait until `count` sessions are published, and return their transaction's id."""
-
-    async def read():
-        work = list_open_work(await operator._require_engine().members.peek())
-        sessions = [session for _, flight in work for session in flight.sessions]
-        is_ready = not (is_identified and any(each.needs_transaction for each in sessions))
-        return len(sessions) == count and is_ready and work[0][1].transaction
-
-    return await until(read)
-
-
-@asynccontextmanager
-async def waiting_client(url):
-    """Yield the task of another session's debit, once it waits for the row."""
-    async with await psycopg.AsyncConnection.connect(url, autocommit=True) as connection:
-        waiter = asyncio.create_task(connection.execute(DEBIT))
-        try:
-            await until(lambda: query(url, WAITING))
-            yield waiter
-        finally:
-            waiter.cancel()
-            await asyncio.wait({waiter})
 
 
 async def abort_and_expect_free(operator, transaction, *waiters):
@@ -82,20 +56,6 @@ async def abort_and_expect_free(operator, transaction, *waiters):
             pass
     assert (resolution.left, resolution.holders) == ("", [])
     assert (await take_snapshot(operator)).views == []
-
-
-@asynccontextmanager
-async def owner_process(log, url):
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", hanging_owner.__name__, log, url, stdout=asyncio.subprocess.PIPE
-    )
-    try:
-        assert await process.stdout.readline()
-        yield process
-    finally:
-        if process.returncode is None:
-            process.kill()
-        await process.wait()
 
 
 @pytest.fixture
@@ -237,9 +197,9 @@ async def test_frozen_owner_loses_its_session_and_lock(log, database):
     assert query(database, BALANCE) == [(90,)]
 
 
-async def test_owner_that_is_presumed_dead_stays_listed_until_its_abort(database, second_database):
+async def test_owner_that_is_presumed_dead_stays_listed_until_its_abort(database, postgres_server):
     """The process that aborts has never seen the owner's heartbeat."""
-    log = second_database
+    log = new_log(postgres_server)
     async with create_coordinator(log, database) as peer, owner_process(log, database) as owner:
         transaction = await find_published(peer)
         suspend_process(owner.pid)
@@ -257,9 +217,9 @@ async def test_owner_that_is_presumed_dead_stays_listed_until_its_abort(database
     assert query(database, BALANCE) == [(90,)]
 
 
-async def test_command_frees_locks_of_the_only_process(tmp_path, database, second_database, capsys):
+async def test_command_frees_locks_of_the_only_process(tmp_path, database, postgres_server, capsys):
     """Nobody is running when the owner freezes, and an earlier command presumes it dead."""
-    log = second_database
+    log = new_log(postgres_server)
     config = str(write_config(tmp_path, log, database))
     async with owner_process(log, database) as owner:
         async with create_coordinator(log, database) as observer:
@@ -283,6 +243,47 @@ async def test_killed_owner_holds_nothing(log, database):
             owner.kill()
             await abort_and_expect_free(operator, transaction, waiter)
     assert query(database, BALANCE) == [(90,)]
+
+
+@pytest.mark.parametrize("is_log_shared", [False, True])
+async def test_statement_of_killed_owner_is_ended(log, database, postgres_server, is_log_shared):
+    """The server notices a lost client only after the statement. The operator starts later."""
+    log = new_log(postgres_server) if is_log_shared else log
+    async with (
+        create_coordinator(log, database) as peer,
+        owner_process(log, database, "SELECT pg_sleep(280)") as owner,
+    ):
+        transaction = await find_published(peer)
+        owner.kill()
+        await owner.wait()
+        (view,) = (await take_snapshot(peer)).views
+        assert not view.owner_alive and [bool(each.session) for each in view.holders] == [True]
+    async with create_coordinator(log, database) as operator, waiting_client(database) as waiter:
+        await abort_and_expect_free(operator, transaction, waiter)
+    assert query(database, BALANCE) == [(90,)]
+
+
+async def test_killed_owner_is_not_listed_where_its_database_is_missing(log, database):
+    async with Coordinator(log, cluster="shop") as peer, owner_process(log, database) as owner:
+        await find_published(peer)
+        owner.kill()
+        await owner.wait()
+        assert (await take_snapshot(peer)).views == []
+
+
+async def test_new_process_does_not_wait_for_a_sign_of_life(database, postgres_server, monkeypatch):
+    log = new_log(postgres_server)
+    async with create_coordinator(log, database) as peer, owner_process(log, database) as owner:
+        transaction = await find_published(peer)
+        suspend_process(owner.pid)
+        async with (
+            waiting_client(database) as waiter,
+            create_coordinator(log, database) as operator,
+        ):
+            # The usual two seconds are too few to measure on a busy machine.
+            members = operator._require_engine().members
+            monkeypatch.setattr(members, "_remaining_join_wait", lambda: BOUND)
+            await abort_and_expect_free(operator, transaction, waiter)
 
 
 @asynccontextmanager
@@ -361,8 +362,21 @@ async def test_session_behind_pooler_is_reported_and_not_ended(log, database, un
             with pytest.raises(TransactionAborted):
                 async with debiting(owner), waiting_client(database) as waiter:
                     resolution = await abort(owner, await find_published(owner))
+                    assert "may not be free" in resolution.left
                     assert "a connection pooler hides" in resolution.left
                     assert not waiter.done()
+
+
+async def test_outage_after_the_record_is_reported_with_the_abort(log, database, monkeypatch):
+    async def fail(claim):
+        raise LogUnavailable("the log is down")
+
+    async with create_coordinator(log, database) as operator, owner_process(log, database):
+        transaction = await find_published(operator)
+        monkeypatch.setattr(operator._require_engine().log, "read_key", fail)
+        resolution = await abort(operator, transaction)
+    assert "abort is recorded" in resolution.summary
+    assert resolution.left == "it is unknown whether its locks are free: the log is down"
 
 
 async def test_abort_after_commit_changes_nothing(log, database):

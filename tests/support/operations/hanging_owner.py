@@ -1,6 +1,6 @@
 """A process that debits alice under a lock, prints the transaction's id, and waits for ever.
 
-Its arguments are the URLs of the log and of the database.
+Its arguments are the URLs of the log and of the database, and optionally a statement to wait in.
 """
 
 from __future__ import annotations
@@ -36,22 +36,28 @@ async def create_fence_table(database):
         await database._fences.create()
 
 
-async def debit(database):
+async def execute(database, statement):
     connection = await database.connection()
     if isinstance(database, PostgreSQL):
-        await connection.execute(DEBIT)
+        await connection.execute(statement)
     else:
         async with connection.cursor() as cursor:
-            await cursor.execute(DEBIT)
+            await cursor.execute(statement)
 
 
-async def main(log, url):
+async def debit(database):
+    await execute(database, DEBIT)
+
+
+async def main(log, url, statement=""):
     coordinator = create_coordinator(log, url)
 
     @coordinator.transactional(timeout=280, name="hang", lock=lambda: LOCK)
     async def hang():
         await debit(*coordinator.participants)
         print(active_transaction().id, flush=True)
+        if statement:
+            await execute(*coordinator.participants, statement)
         await asyncio.Event().wait()
 
     async with coordinator:

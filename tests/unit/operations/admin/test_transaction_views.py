@@ -72,7 +72,7 @@ async def test_aborted_transaction_still_running_is_reported(
                         await asyncio.sleep(0.01)
                 order = parse_order(transaction.id, "abort", None, "it blocks others", by="ann")
                 message = (await resolve(coordinator, order)).left
-                assert "its locks are not free yet: its branch in stock" in message
+                assert "its locks may not be free yet: its branch in stock" in message
                 (view,) = (await take_snapshot(coordinator)).views
                 assert (view.state, view.phase) == (TransactionViewState.IN_FLIGHT, "aborted")
                 assert [(each.participant, each.state) for each in view.branches] == [
