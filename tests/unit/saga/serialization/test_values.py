@@ -23,6 +23,7 @@ from syncpoint.coordinator.errors import (
     TransactionError,
 )
 from syncpoint.coordinator.values import stored
+from syncpoint.coordinator.values.codec import ValueCodec
 from syncpoint.saga.replay.runner import to_cause, to_step_failure
 from syncpoint.saga.serialization.exceptions import DeclaredErrorCodec, safe_str
 from syncpoint.saga.serialization.signature import InstanceRegistry, RecordedFunction
@@ -238,6 +239,23 @@ def test_digest_ignores_order_of_sets_and_keys() -> None:
     assert digest(dict.fromkeys(names)) == digest(dict.fromkeys(reversed(names)))
     assert digest(names) != digest(names[::-1])
     assert digest(Card("1")) != digest(Cash())
+
+
+def digest_untyped(value: object) -> str:
+    return digest(ValueCodec(dict[str, Any]).encode({"tags": value}).comparable)
+
+
+def test_digest_ignores_order_of_a_set_without_annotation() -> None:
+    names = {f"name {number}" for number in range(50)}
+    in_larger_table = names | set(range(1000))
+    for number in range(1000):
+        in_larger_table.remove(number)
+    assert list(names) != list(in_larger_table)
+    assert digest_untyped(names) == digest_untyped(in_larger_table) != digest_untyped({"a", "b"})
+
+
+def test_set_of_numbers_without_annotation_keeps_its_stored_digest() -> None:
+    assert digest_untyped({1, 2, 3}) == digest({"tags": [1, 2, 3]})
 
 
 def test_digest_ignores_order_of_non_string_keys() -> None:
