@@ -152,7 +152,7 @@ def open_when_shown(page, path, text):
         if text in page.get_by_role("main").inner_text():
             return
         page.wait_for_timeout(300)  # timing: stays below the rate limit
-    expect(page.get_by_role("main")).to_contain_text(text, timeout=1)
+    assert text in page.get_by_role("main").inner_text()
 
 
 def act(page, form, verb):
