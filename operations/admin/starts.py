@@ -170,7 +170,8 @@ class ScheduleView(msgspec.Struct, frozen=True, kw_only=True):
 
     It is blocked if it skips every occurrence until an operator acts on the saga `blocked_by`,
     which is parked or waits for a parked child.
-    `last_saga` is the id of its latest occurrence or triggered saga, and `last_ms` is its time.
+    `last_saga` is the id of its latest occurrence, and `last_ms` the time of that occurrence.
+    `triggered_saga` is the id of the saga that an operator started last, at `triggered_ms`.
     `problem` says why this process cannot compute `next_ms`; `state` is then paused or unknown.
     `recent` has its latest sagas that the log retains, newest first.
     """
@@ -189,6 +190,15 @@ class ScheduleView(msgspec.Struct, frozen=True, kw_only=True):
     problem: str = ""
     recent: list[ScheduleOutcome] = []
     blocked_by: str = ""
+    triggered_saga: str = ""
+    triggered_ms: int | None = None
+
+    @property
+    def latest_start(self) -> tuple[int, str]:
+        """The time and id of the latest occurrence or triggered saga; 0 and "" without either."""
+        return max(
+            (self.last_ms or 0, self.last_saga), (self.triggered_ms or 0, self.triggered_saga)
+        )
 
 
 async def list_schedule_views(journal: Journal) -> list[ScheduleView]:
@@ -211,8 +221,6 @@ async def _read_view(
         next_ms = None
         problem = str(error)
     blocked_by = await _find_blocking_saga(journal, record)
-    triggered_ms = id_time_ms(TransactionId(record.triggered)) if record.triggered else 0
-    last_ms, last_saga = max((record.last_ms, record.last_saga), (triggered_ms, record.triggered))
     if record.paused:
         state = ScheduleState.PAUSED
     elif problem:
@@ -233,11 +241,13 @@ async def _read_view(
         overlap=schedule.overlap,
         state=state,
         next_ms=None if record.paused else next_ms,
-        last_saga=last_saga,
-        last_ms=last_ms or None,
+        last_saga=record.last_saga,
+        last_ms=record.last_ms or None,
         problem=problem,
         recent=await _read_outcomes(journal, name, record, outcomes) if outcomes else [],
         blocked_by=blocked_by,
+        triggered_saga=record.triggered,
+        triggered_ms=id_time_ms(TransactionId(record.triggered)) if record.triggered else None,
     )
 
 

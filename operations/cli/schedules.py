@@ -56,7 +56,8 @@ def list_schedules(options: CommonOptions) -> int:
         collapse_padding=True,
     )
     for view in views:
-        times = (format_moment(at, now_ms()) if at else "-" for at in (view.last_ms, view.next_ms))
+        last_ms, _ = view.latest_start
+        times = (format_moment(at, now_ms()) if at else "-" for at in (last_ms, view.next_ms))
         names = Group(view.name, view.service)
         cron = Group(view.cron, view.timezone)
         table.add_row(names, cron, view.state, Group(*times), end_section=True)
