@@ -283,6 +283,7 @@ def test_session_on_other_dialect_is_ignored(database: str) -> None:
         session.add(Author(name="Ada"))
         session.commit()
         assert session.scalar(select(Author.name)) == "Ada"
+    other.dispose()
 
 
 async def test_unflushed_objects_are_reported_before_commit(
@@ -564,7 +565,7 @@ other = threading.Thread(target=__import__, args=["sqlalchemy.orm"])
 
 def waits_for_import():
     frame = sys._current_frames()[other.ident]
-    return "sqlalchemy.orm" in sys.modules and frame.f_code.co_name == "acquire"
+    return frame.f_code.co_name == "acquire"
 
 
 def start_other(event, arguments):
