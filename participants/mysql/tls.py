@@ -43,5 +43,5 @@ def require_tls(connection: Any, mode: str) -> None:
 class _PromptlyClosedTLS(ssl.SSLObject):
     def unwrap(self) -> None:
         """Close without the server's confirmation, since aiomysql offers no way to wait for it."""
-        with suppress(ssl.SSLWantReadError):
+        with suppress(OSError):  # SSLWantReadError, or any error of a connection that has ended
             super().unwrap()
