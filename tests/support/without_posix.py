@@ -45,4 +45,5 @@ for module, names in ATTRIBUTES.items():
     for name in names.split():
         with contextlib.suppress(AttributeError):
             delattr(module, name)
+os.process_cpu_count = os.cpu_count  # as Python defines it without sched_getaffinity
 asyncio.SelectorEventLoop.add_signal_handler = not_implemented

@@ -81,16 +81,17 @@ async def test_dashboard_frees_lock_only_at_expected_version() -> None:
     async with Coordinator("memory:", cluster="shop") as coordinator:
         with pytest.raises(HTTPProblem):
             await show_lock(coordinator, "stock/17")
+        async with coordinator.lock("stock/17"):
+            (earlier,) = (await list_locks(coordinator)).locks
         with pytest.raises(LockLost):
             async with coordinator.lock("stock/17") as lock:
                 (view,) = (await list_locks(coordinator)).locks
                 assert (await show_lock(coordinator, "stock/17")).lock == view
-                request = ActionRequest(reason="it hangs", version=view.version, dry_run=False)
-                while (await show_lock(coordinator, "stock/17")).lock == view:
-                    await lock.renew()
+                request = ActionRequest(reason="it hangs", version=earlier.version, dry_run=False)
                 with pytest.raises(HTTPProblem, match="has changed"):
                     await free_lock(coordinator, "stock/17", request)
-                (view,) = (await list_locks(coordinator)).locks
+                while (await show_lock(coordinator, "stock/17")).lock == view:
+                    await lock.renew()
                 preview = await free_lock(
                     coordinator, "stock/17", ActionRequest(reason="it hangs", version=view.version)
                 )

@@ -97,7 +97,7 @@ def test_command_is_rejected(command, capsys):
 
 def test_without_posix_memory_features_work_and_others_are_rejected(tmp_path):
     (tmp_path / "test_application.py").write_text(APPLICATION_TESTS)
-    program = "import tests.support.without_posix, pytest; raise SystemExit(pytest.console_main())"
+    program = "import tests.support.without_posix, pytest; raise SystemExit(pytest.main())"
     result = subprocess.run(
         [sys.executable, "-c", program, "-p", "pytest_asyncio.plugin", *OPTIONS],
         cwd=tmp_path,
