@@ -388,5 +388,23 @@ async def test_next_request_on_a_uvicorn_connection(has_middleware, shop):
     async with httpx.AsyncClient(base_url=shop.url) as client:
         await client.post("/upload", content=send_body())
         (await client.post("/next")).raise_for_status()
-    assert inherited != [None]
+    assert inherited == [None]
     assert await shop.count() == {"session": 1, "nested": 1}
+
+
+async def test_task_that_a_callback_of_an_aborted_transaction_starts(shop):
+    event = asyncio.get_running_loop().create_future()
+    tasks = []
+
+    async def write():
+        assert current() is not None
+        await shop.write_in_session("session")
+
+    with pytest.raises(KeyError):
+        async with shop.coordinator.transaction():
+            event.add_done_callback(lambda _: tasks.append(asyncio.create_task(write())))
+            raise KeyError
+    event.set_result(None)
+    await until(lambda: tasks)
+    await tasks[0]
+    assert await shop.count() == {"session": 1}
