@@ -78,6 +78,7 @@ def preview(page, button, reason="it hangs"):
     page.get_by_label("Reason").fill(reason)
     page.get_by_role("button", name=button).click()
     expect(page.locator(".lead .state")).to_have_text("Preview")
+    page.wait_for_load_state()  # its script makes the history entry reloadable
 
 
 def confirm(page, button):
@@ -202,6 +203,7 @@ def test_renewed_lock_is_released_and_back_leads_to_the_list(page, directory):
         renew()
         page.locator("form.act button.main").click()
         expect(page.locator("main")).to_contain_text("Lock stock/17 was taken from process")
+    page.wait_for_load_state()
     page.get_by_role("link", name="Back").click()
     expect(page.get_by_role("heading", level=1)).to_have_text("Locks")
     page.go_back()  # the history entry of the preview

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 import sys
 import threading
@@ -12,10 +13,12 @@ import psycopg
 import pytest
 from playwright.sync_api import expect
 
+from syncpoint import Coordinator
 from syncpoint._operations.server.access.tokens import Role
 from tests.integration.server.pages import start_session
 from tests.support.browser import browser, open_page
 from tests.support.operations import hanging_owner
+from tests.support.operations.aborts import find_published
 from tests.support.servers.daemon import daemon
 from tests.support.servers.postgres import query
 from tests.support.servers.signals import suspend_process
@@ -62,6 +65,18 @@ def wait_until_listed(running, transaction):
     )
 
 
+def freeze(directory, owner):
+    """Suspend the owner once its heartbeat identifies its session."""
+
+    async def wait():
+        async with Coordinator(f"sqlite:///{directory}/log.db", cluster="shop") as operator:
+            await find_published(operator)
+
+    with ThreadPoolExecutor() as pool:  # Playwright occupies this thread's event loop
+        pool.submit(asyncio.run, wait()).result()
+    suspend_process(owner.pid)
+
+
 def abort(page, transaction):
     page.goto(f"/transactions/{transaction}")
     page.get_by_label("Reason").fill("it blocks others")
@@ -91,7 +106,7 @@ def test_api_frees_the_locks_of_a_frozen_owner(tmp_path, database, owner, is_bul
     request = {"reason": "it blocks others"} | ({} if is_bulk else {"verb": "abort"})
     with serve(tmp_path, database) as running:
         wait_until_listed(running, transaction)
-        suspend_process(owner.pid)
+        freeze(tmp_path, owner)
         headers = {"Authorization": f"Bearer {running.token('ann', Role.ADMIN)}"}
         with httpx.Client(base_url=f"{running.url}/api/v1", headers=headers, timeout=30) as client:
             preview = client.post(path, json=request).raise_for_status().json()
@@ -110,7 +125,7 @@ def test_locks_that_remain_are_shown_until_they_are_free(
     ((session,),) = query(database, HOLDER)
     with serve(tmp_path, watcher) as running, open_page(browser, running.url) as page:
         wait_until_listed(running, transaction)
-        suspend_process(owner.pid)
+        freeze(tmp_path, owner)
         start_session(page, running.token("ann", Role.RESOLVER))
         abort(page, transaction)
         expect(page.locator("main .lead")).to_contain_text("Not finished")

@@ -50,7 +50,7 @@ INTERNAL = {
     *("NoSuchSchedule", "SagaIdTaken", "TriggeredMeanwhile", "_Changed"),
     *("Crashed", "ResponseLost", "RetryLimitExceeded", "_EndOfTest"),
     *("ProposalUnstorable", "UnloadedAttribute", "TokenUnavailable", "DeadLetterGone"),
-    *("UnrecordedCause", "DeadLetterSuperseded"),
+    *("UnrecordedCause", "DeadLetterSuperseded", "_RowHeld"),
 }
 """Exceptions that Syncpoint translates or handles itself, or raises only in its tools."""
 
