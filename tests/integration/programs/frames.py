@@ -204,7 +204,9 @@ class Frame:
 
     def note_other_bind(self, handle):
         """A plain record may not commit apart from a write in its session's second database."""
-        if "b" in handle.dbs and any(each.is_plain_send for each in handle.effects):
+        sends = [each for each in handle.effects if each.subject != "row"]
+        # A task that outlives a committed function continues outside its transaction.
+        if "b" in handle.dbs and any(each.is_plain_send or self.is_late for each in sends):
             hides_writes = self.model.configuration.is_mysql("b")
             if hides_writes or {"a", "b"} <= {each.db for each in handle.effects}:
                 self.model.grounds.add(Ground.OTHER_BIND)
