@@ -80,9 +80,23 @@ SAGA_EXAMPLES = "tests/integration/processes/test_saga_examples.py"
 DECLARE = "declare it in the saga's `errors`"
 RELAY_EXAMPLES = f"{HOWTO}/test_kafka_page.py::test_relay_task_and_command_publish_the_outbox"
 LRA_EXAMPLE = f"{HOWTO}/test_saga_pages.py::test_lra_configuration_allows_only_listed_callbacks"
-NO_SAGAS = "'--no-sagas', '--once']' returned non-zero exit status 2"
+NO_SAGAS = "'--no-sagas', '--once'] returned non-zero exit status 2"
+DEPLOYMENT = f"{HOWTO}/test_operations_pages.py::test_documented_commands_are_accepted[deployment]"
+EXACT_TABLE_LISTS = (
+    "test_role_commands_create_tables_and_can_be_repeated",
+    "test_alembic_creates_tables_and_never_drops_them[unordered]",
+    "test_alembic_creates_tables_and_never_drops_them[upgraded]",
+    "test_django_commands_create_tables_and_keep_their_rows[unordered]",
+    "test_django_commands_create_tables_and_keep_their_rows[upgraded]",
+)
+"""Their commands still work, but create one more table than these tests expect."""
 BREAKS = {
     LRA_EXAMPLE: "remove it, and list the participants on this machine in `lra_callbacks`",
+    DEPLOYMENT: "No such option: --no-sagas",
+    **{
+        f"{HOWTO}/test_migrations_page.py::{test}": "public.syncpoint_saga_outbox"
+        for test in EXACT_TABLE_LISTS
+    },
     f"{RELAY_EXAMPLES}[default]": NO_SAGAS,
     f"{RELAY_EXAMPLES}[partitioner]": NO_SAGAS,
     f"{HOWTO}/test_saga_pages.py::test_barrier_example_takes_stock_and_puts_it_back": DECLARE,
