@@ -230,6 +230,7 @@ class Frame:
         try:
             yield
         except Exception as error:
+            self.note_foreign_settings(handle)  # another task may have made one meanwhile
             handle.was_refused |= isinstance(error, ConfigurationError)
             # After a failed flush, SQLAlchemy raises before the session tries to write.
             has_tried = (writes or flushed) and not isinstance(error, PendingRollbackError)
