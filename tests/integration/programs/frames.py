@@ -632,6 +632,9 @@ class Frame:
                 yield
         except BaseException as error:
             savepoint.is_rolled_back = has_begun
+            if savepoint.has_returned and "current transaction is aborted" in str(error):
+                # SQLAlchemy sends no ROLLBACK TO after a failed RELEASE, so nothing can commit.
+                self.model.grounds.add(Ground.SAVEPOINT)
             is_cancelled = not isinstance(error, Exception)
             self.transaction.has_cancelled_statement |= is_cancelled  # perhaps its rollback
             raise
