@@ -35,7 +35,7 @@ from tests.support.participants.http.services import open_shop
 from tests.support.participants.mysql.clients import balance, is_running
 from tests.support.proxy import Proxy
 from tests.support.servers.pgbouncer import Pgbouncer
-from tests.support.servers.postgres import new_log, query
+from tests.support.servers.postgres import new_log, query, temporary_role
 from tests.support.servers.signals import resume, suspend_process
 from tests.support.waiting import until
 
@@ -343,9 +343,7 @@ async def test_session_without_published_start_is_ended_after_later_heartbeats(
 
 async def test_missing_privilege_is_reported_with_the_session(log, database, unwatched):
     async with create_coordinator(log, database) as owner:
-        query(database, "DROP ROLE IF EXISTS onlooker; CREATE ROLE onlooker LOGIN PASSWORD 'x'")
-        url = psycopg.conninfo.make_conninfo(database, user="onlooker", password="x")
-        with pytest.raises(TransactionAborted):
+        with temporary_role(database) as url, pytest.raises(TransactionAborted):
             async with debiting(owner), create_coordinator(log, url) as operator:
                 transaction = await find_published(operator)
                 resolution = await abort(operator, transaction)

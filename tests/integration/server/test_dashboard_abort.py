@@ -9,7 +9,6 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import httpx
-import psycopg
 import pytest
 from playwright.sync_api import expect
 
@@ -20,7 +19,7 @@ from tests.support.browser import browser, open_page
 from tests.support.operations import hanging_owner
 from tests.support.operations.aborts import find_published
 from tests.support.servers.daemon import daemon
-from tests.support.servers.postgres import query
+from tests.support.servers.postgres import query, temporary_role
 from tests.support.servers.signals import suspend_process
 from tests.support.waiting import until_blocking
 
@@ -48,9 +47,8 @@ def owner(tmp_path, database):
 @pytest.fixture
 def watcher(database):
     """The URL for a role that can see every session, but cannot end one."""
-    query(database, "CREATE ROLE watcher LOGIN PASSWORD 'x' IN ROLE pg_read_all_stats")
-    yield psycopg.conninfo.make_conninfo(database, user="watcher", password="x")
-    query(database, "DROP OWNED BY watcher; DROP ROLE watcher")
+    with temporary_role(database, "IN ROLE pg_read_all_stats") as url:
+        yield url
 
 
 def serve(directory, url):

@@ -125,6 +125,17 @@ def query(url: str, statement: str) -> list[tuple[object, ...]]:
         return cursor.fetchall() if cursor.description else []
 
 
+@contextmanager
+def temporary_role(url: str, options: str = "") -> Iterator[str]:
+    """Yield the database's URL for a new role, whose name no other test on the server uses."""
+    name = f"role_{secrets.token_hex(6)}"
+    query(url, f"CREATE ROLE {name} LOGIN PASSWORD 'secret' {options}")
+    try:
+        yield make_conninfo(url, user=name, password="secret")
+    finally:
+        query(url, f"DROP OWNED BY {name}; DROP ROLE {name}")
+
+
 def wait_for_row(server: EmbeddedServer, statement: str) -> tuple[object, ...]:
     """Return a query's first row once it has one, also across a restart; raises `TimeoutError`."""
 

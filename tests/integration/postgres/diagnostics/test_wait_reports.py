@@ -25,7 +25,7 @@ from tests.support.participants.postgres.lock_waits import (
     Sessions,
 )
 from tests.support.participants.postgres.private_server import PrivateServer
-from tests.support.servers.postgres import new_database, query
+from tests.support.servers.postgres import new_database, query, temporary_role
 from tests.support.waiting import PATIENCE, until
 
 TRANSACTION = "0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11"
@@ -41,15 +41,18 @@ def url(request):
 
 
 @pytest.fixture
-async def reporter(url):
+def role_url(url):
+    with temporary_role(url) as role_url:
+        yield role_url
+
+
+@pytest.fixture
+async def reporter(role_url):
     """A participant whose role has no privileges, and is not that of the waiting sessions."""
-    query(url, "CREATE ROLE onlooker LOGIN PASSWORD 'onlooker'")
-    conninfo = psycopg.conninfo.make_conninfo(url, user="onlooker", password="onlooker")
-    participant = PostgreSQL("accounts", conninfo)
+    participant = PostgreSQL("accounts", role_url)
     await participant.open(binding())
     yield participant
     await participant.close()
-    query(url, "DROP OWNED BY onlooker; DROP ROLE onlooker")
 
 
 async def read_waits(participant, *pids):
@@ -109,8 +112,9 @@ async def test_prepared_branch_is_named_by_its_transaction(reporter, url):
     assert not any(wait.sessions or wait.statement for wait in waits.values())
 
 
-async def test_reader_keeps_one_connection_and_replaces_a_dead_one(reporter, url):
-    backends = "SELECT pid FROM pg_stat_activity WHERE usename = 'onlooker' ORDER BY pid"
+async def test_reader_keeps_one_connection_and_replaces_a_dead_one(reporter, url, role_url):
+    role = psycopg.conninfo.conninfo_to_dict(role_url)["user"]
+    backends = f"SELECT pid FROM pg_stat_activity WHERE usename = '{role}' ORDER BY pid"
     with psycopg.connect(url) as holder, Sessions(url) as sessions:
         holder.execute(ALICE)
         waiter = sessions.wait(ALICE)

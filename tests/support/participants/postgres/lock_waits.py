@@ -11,7 +11,7 @@ import pytest
 
 from syncpoint.coordinator.participant import BlockedSession
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.support.servers.postgres import clean_database, query
+from tests.support.servers.postgres import clean_database, query, temporary_role
 from tests.support.waiting import until, until_blocking
 
 ALICE = "UPDATE account SET balance = balance + 1 WHERE id = 'alice'"
@@ -59,12 +59,8 @@ def blockers_by_session(waiters: list[BlockedSession]) -> dict[int, int | None]:
 @pytest.fixture
 def unprivileged_role(postgres_server: EmbeddedServer) -> Iterator[str]:
     """The URL of a role with only the default privileges."""
-    clean = clean_database(postgres_server)
-    query(clean, "CREATE ROLE poor LOGIN PASSWORD 'poor'")
-    try:
-        yield psycopg.conninfo.make_conninfo(clean, user="poor", password="poor")
-    finally:
-        query(clean, "DROP ROLE poor")
+    with temporary_role(clean_database(postgres_server)) as url:
+        yield url
 
 
 def has_lock_wait(url: str) -> bool:
