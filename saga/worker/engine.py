@@ -179,7 +179,7 @@ class SagaEngine:
                 transactions, registry.functions.keys(), journal, clock, election, queue
             ),
             passing_search,
-            self.drive,
+            partial(self.drive, is_validated=True),
         )
         self.scanner = SagaScanner(
             transactions,
@@ -318,8 +318,13 @@ class SagaEngine:
             self.queue.on_enqueued(start)
         return stored
 
-    def drive(self, saga_run: SagaRun, entries: list[JournalEntry]) -> None:
-        """Continue a saga in this process, given its complete journal."""
+    def drive(
+        self, saga_run: SagaRun, entries: list[JournalEntry], *, is_validated: bool = False
+    ) -> None:
+        """Continue a saga in this process, given its complete journal.
+
+        With `is_validated`, the caller has found that the saga's input needs no record.
+        """
         run = saga_run.start.run
         saga = self.registry.find_saga(saga_run.start.definition)
         if saga is None or run in self.drivers:
@@ -331,7 +336,7 @@ class SagaEngine:
         except TransactionError as error:  # left to a process that can restore the variables
             self.blocked.mark(saga_run.start.saga, run, len(entries), str(error))
             return
-        if body.is_input and (valid := self._inputs.validate(saga_run, entries)):
+        if not is_validated and (valid := self._inputs.validate(saga_run.start, body, entries)):
             self.tasks.spawn(self._inputs.record_validation(saga_run, entries, valid))
             return
         context.warn_if_incomplete()

@@ -218,7 +218,7 @@ class QueueClaimer:
         # After a first claim that came to nothing, a takeover note guards against a crash loop.
         if entries or saga_run.due_ms in PASSED_DUE_TIMES:
             await self._takeovers.continue_claimed(saga_run, entries)
-        elif body.is_input and (valid := self._inputs.validate(saga_run, entries)):
+        elif valid := self._inputs.validate(start, body, entries):
             await self._inputs.record_validation(saga_run, entries, valid)
         else:
             self._drive(saga_run, entries)

@@ -37,18 +37,20 @@ class InputValidator:
         self._ignored: set[tuple[str, str]] = set()
         """The functions and names of the ignored arguments that have been reported."""
 
-    def validate(self, saga_run: SagaRun, entries: Sequence[JournalEntry]) -> bytes:
+    def validate(
+        self, start: SagaStart, body: codec.SagaStartRecord, entries: Sequence[JournalEntry]
+    ) -> bytes:
         """Return the validated arguments if they differ from the input and are not recorded."""
-        start = saga_run.start
-        given = get_arguments(codec.decode_start(start.body, run=start.run), entries)
+        given = get_arguments(body, entries)
         if isinstance(given, InputArguments):
             with suppress(TransactionError):  # the driver parks the saga with the reason
                 valid = self._registry.get_saga(start.definition).arguments_codec.encode_input(
                     given
                 )
-                self._report_ignored(start, stored.parse(given))
+                parsed = stored.parse(given)
+                self._report_ignored(start, parsed)
                 # A secret always differs, so the journal tells operators' tools to mask it.
-                if stored.to_plain(valid) != stored.parse(given):
+                if stored.to_plain(valid) != parsed:
                     return valid
         return b""
 

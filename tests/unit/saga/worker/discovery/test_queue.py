@@ -16,6 +16,7 @@ from syncpoint import Coordinator, SagaCompensated, Sagas, Settings, Transaction
 from syncpoint._operations.cli import main
 from syncpoint.coordinator.log.memory import MemoryLog, new_log_state
 from syncpoint.coordinator.members.memory import MemoryMembership
+from syncpoint.saga.serialization.values import ArgumentsCodec
 from syncpoint.saga.worker.discovery.queue import MAX_REWIND_DELAY, PASSED_ON, WorkQueue
 from syncpoint.saga.worker.driver import SagaDriver
 from syncpoint.testing import saga_clock
@@ -165,6 +166,24 @@ async def test_invalid_arguments_park(arguments, reason):
         client, _ = await cluster.add(run=False), await cluster.add()
         with pytest.raises(TransactionError, match=f"parked.*invalid arguments.*{reason}"):
             await results([await client.sagas.enqueue("job", arguments)])
+
+
+async def test_claim_validates_the_arguments_once(monkeypatch):
+    validated = []
+    encode_input = ArgumentsCodec.encode_input
+
+    def record(codec, data):
+        validated.append(data)
+        return encode_input(codec, data)
+
+    monkeypatch.setattr(ArgumentsCodec, "encode_input", record)
+    coordinator = Coordinator("memory:", cluster="shop")
+    client = Sagas(coordinator, run=False)
+    async with Cluster() as cluster, coordinator:
+        await cluster.add()
+        handle = await client.enqueue("job", {"number": 1, "pause": 0.0}, service="shop")
+        assert await results([handle]) == [1]
+    assert len(validated) == 2  # by the claim, and for the function's call
 
 
 async def test_takeover_sees_the_same_generated_default():
