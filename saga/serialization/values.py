@@ -314,6 +314,7 @@ class _DigestCanonicalizer(Canonicalizer):
 
 
 _canonicalizer = _DigestCanonicalizer()
+_input_decoder = msgspec.json.Decoder(dict[str, msgspec.Raw])
 
 
 def digest(value: object) -> str:
@@ -454,12 +455,8 @@ class ArgumentsCodec:
             TypeError: The arguments do not match the signature.
             TransactionError: An argument does not match its annotation, or is too large.
         """
-        record = self._bind(args, kwargs)
-        try:
-            data, copy = self._codec.encode(record)
-        except CodecError as error:
-            raise self._encoding_error(record, error) from error
-        return self._check_total_size(data, record), digest(copy)
+        data, comparable = self._encode_record(self._bind(args, kwargs))
+        return data, digest(comparable)
 
     def decode(self, data: bytes) -> tuple[list[Any], dict[str, Any]]:
         """Return the positional and keyword arguments. Raises `TransactionError` on a mismatch."""
@@ -476,7 +473,7 @@ class ArgumentsCodec:
         invalid = f"{self.name} was enqueued with invalid arguments"
         prefix = COMPATIBLE if is_exact(data) else b""
         arguments = {}
-        for name, raw in msgspec.json.decode(data, type=dict[str, msgspec.Raw]).items():
+        for name, raw in _input_decoder.decode(data).items():
             if (codec := self._codecs.get(name)) is None:
                 if name in data.optional:
                     continue
@@ -488,7 +485,7 @@ class ArgumentsCodec:
         for parameter in self.parameters:
             if parameter.default is parameter.empty and parameter.name not in arguments:
                 raise TransactionError(f"{invalid}: {parameter.name!r} is missing")
-        return self.encode((), arguments)[0]
+        return self._encode_record(self._bind((), arguments))[0]
 
     def explain_newer_call(self, data: bytes, recorded_digest: str | None) -> str:
         """Return why a recorded call depends on a field that is not defined here, if so.
@@ -516,6 +513,14 @@ class ArgumentsCodec:
         except TypeError as error:
             raise TypeError(f"{self.name} cannot be called like this: {error}") from None
         raise TypeError(f"{self.name} cannot be called like this")
+
+    def _encode_record(self, record: Any) -> tuple[bytes, object]:
+        """Return the stored form of bound arguments, and the copy from which to take a digest."""
+        try:
+            data, comparable = self._codec.encode(record)
+        except CodecError as error:
+            raise self._encoding_error(record, error) from error
+        return self._check_total_size(data, record), comparable
 
     def _encoding_error(self, record: Any, error: Exception) -> TransactionError:
         """Create an error that names the first argument that cannot be encoded."""
