@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Sequence
 from contextvars import ContextVar
+from functools import cached_property
 from weakref import WeakValueDictionary
 
 MIN_WAITED_FRACTION = 0.1
@@ -24,8 +25,11 @@ class SlotWaitMeter:
 
     def __init__(self, started: float) -> None:
         self._started = started
-        self.transactions: WeakValueDictionary[str, object] = WeakValueDictionary()
-        """The attempt's transactions that have asked for a slot, by id."""
+
+    @cached_property
+    def transactions(self) -> WeakValueDictionary[str, object]:
+        """The attempt's transactions that have asked for a slot, by id. Most attempts have none."""
+        return WeakValueDictionary()
 
     async def measure(self, wait: Awaitable[None], holders: Sequence[tuple[str, float]]) -> None:
         """Await a transaction's wait for its slot, given the limiter's `holders`."""
