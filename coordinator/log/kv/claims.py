@@ -12,7 +12,7 @@ from __future__ import annotations
 import msgspec
 
 from ...errors import ProtocolError
-from ...model import Claim, MemberId, TransactionId
+from ...model import LOCKS, Claim, MemberId, TransactionId
 from ...stores.base import KeyValueStore
 from ...stores.operations import Delete, Get, KeyValue, KVTransaction, Put
 from ..base import KEY_SPACE, PERMANENT_TIMEOUT_MS, KeyAttempt, KeyState
@@ -63,6 +63,9 @@ async def read_key(store: LogStore, claim: Claim) -> KeyState:
     """Read a claim's holder, its result and the most recent attempt from one snapshot."""
     name = _checked_claim_name(claim)
     layout = store.layout
+    if claim.space == LOCKS:  # no commit claims a lock, and a read of one key can share a request
+        found = await store.read_range(Get(layout.attempts.key(name)))
+        return KeyState(attempt=_decode_optional_attempt(found.first))
     keys = layout.attempts.key(name), layout.claims.key(name)
     attempt, held = await store.read_keys(*keys)
     while held is not None and held.value.startswith(UNRESOLVED):
@@ -110,8 +113,8 @@ async def name_attempt(
         if previous != id:
             changes.append(Delete(layout.attempts_by_age.key(previous + name)))
     step = KVTransaction(tuple(compares), tuple(changes))
-    # Locks and limits are contended, and would delay the rest of a batch.
-    is_batched = claim.space == KEY_SPACE
+    # Acquisitions of locks and limits are contended, and would delay the rest of a batch.
+    is_batched = claim.space == KEY_SPACE or (claim.space == LOCKS and not attempt.timeout_ms)
     is_named = await write(step) if is_batched else (await store.write(step))[0].succeeded
     # After a failure, this attempt may still be current if an earlier response was lost.
     return KeyState(attempt=attempt) if is_named else await read_key(store, claim)

@@ -19,6 +19,8 @@ from tests.integration.stores.logs import LOGS, new_log_url
 from tests.support.coordinator.lock_holder import NAME, FencedCounter
 from tests.support.coordinator.stalled_memory import StalledMemory
 from tests.support.marks import long_except
+from tests.support.round_trips import count_calls
+from tests.support.servers.clusters import STORES
 from tests.support.servers.signals import suspend_process
 from tests.support.waiting import PATIENCE, until
 
@@ -146,3 +148,19 @@ async def test_next_holder_waits_for_commit_decided_just_before_takeover(
         async with coordinator.lock(NAME, wait=PATIENCE):
             assert accounts.committed == {"balance": 70}
         await withdrawal
+
+
+@pytest.mark.parametrize("kind", long_except(STORES, "postgresql", "etcd"))
+async def test_releases_of_several_names_share_requests(kind, request):
+    names = "abcdefgh"
+    coordinator = Coordinator(new_log_url(kind, request), cluster="shop")
+    await coordinator.open(sweep=False)
+    try:
+        engine = coordinator._require_engine()
+        async with coordinator.lock(*names):
+            requests = count_calls(engine.log._store, "write", "write_once")
+        await until(lambda: not engine.releasing)
+        assert 0 < requests.total() < len(names)
+        assert await list_held_locks(engine.log, engine.members) == []
+    finally:
+        await coordinator.close()

@@ -6,7 +6,7 @@ import asyncio
 import os
 import time
 from collections.abc import AsyncIterator
-from contextlib import ExitStack
+from contextlib import AsyncExitStack, ExitStack
 
 import pytest
 
@@ -292,3 +292,28 @@ async def test_transaction_started_under_lock_commits_only_while_held(
         await scope.__aenter__()
     with pytest.raises(TransactionAborted, match="block has ended"):
         await scope.__aexit__(None, None, None)
+
+
+@pytest.mark.parametrize("earlier", ["unused", "released", "renewed"])
+async def test_later_name_is_not_taken_on_an_outdated_read(pair, earlier):
+    one, other = pair
+    if earlier == "released":
+        await _token(other, "b")
+
+    async def lock_both():
+        async with one.lock("a", "b", wait=60):
+            pass
+
+    async with AsyncExitStack() as stack:
+        if earlier == "renewed":
+            second = await stack.enter_async_context(other.lock("b", ttl=10))
+        async with other.lock("a"):
+            waiting = asyncio.create_task(lock_both())
+            await until(lambda: one._require_engine().reporter.awaited_locks)
+            if earlier != "renewed":
+                second = await stack.enter_async_context(other.lock("b", ttl=10))
+        while not waiting.done():
+            await second.renew()
+            await asyncio.sleep(1)
+        with pytest.raises(LockTimeout, match="'b'"):
+            await waiting
