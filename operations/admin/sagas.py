@@ -543,8 +543,13 @@ async def survey_sagas(
     threshold = FailureThreshold.from_settings(coordinator.settings)
     reader = SagaReader(with_payload_codec(engine.log, engine.payloads), alive)
 
+    async def read_listed(run: SagaRun) -> Timeline:
+        if run.entries or is_lra(run.start) or is_encoded(run.start.body):
+            return await reader.line(run)
+        return read_timeline([])  # saves a request for each saga of a backlog
+
     async def read(run: SagaRun) -> SagaStatus:
-        return await read_status(run, reader.line, is_lra=is_lra(run.start))
+        return await read_status(run, read_listed, is_lra=is_lra(run.start))
 
     def keeps_failing(status: SagaStatus) -> bool:
         is_retried = status.owner in alive and not status.parked

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from syncpoint import Settings
+from syncpoint import Coordinator, Sagas, Settings
 from syncpoint._operations.admin.missing_workers import REPEAT_MS, MissingWorkerReporter
+from syncpoint._operations.admin.sagas import survey_sagas
 from syncpoint.coordinator.engine.statistics.stats import DueWork
 from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.saga.core.failing import FailureThreshold
 from syncpoint.saga.core.status import UNOWNED_AFTER_MS, SagaStatus
-from syncpoint.saga.journal.monitor import find_stuck
+from syncpoint.saga.journal.monitor import SagaMonitor, find_stuck
 from syncpoint.saga.journal.workers import WorkerDirectory, describe_worker
+from tests.support.round_trips import count_calls
 
 START_MS = 10**9
 BACKLOG = [SagaStatus(saga="a", run="a", function="order", began_ms=1, service="shop", due_ms=1)]
@@ -58,3 +60,14 @@ def test_error_repeats_until_a_worker_has_the_function(observe):
     assert not observe(missed_ms + 1)
     assert observe(missed_ms + REPEAT_MS) == [("ERROR", "order")]
     assert not observe(missed_ms + 2 * REPEAT_MS, "order")
+
+
+async def test_survey_reads_no_journal_of_a_saga_that_has_not_begun():
+    coordinator = Coordinator("memory:", cluster="shop")
+    sagas = Sagas(coordinator, run=False)
+    async with coordinator:
+        await sagas.enqueue("order", {}, service="shop")
+        reads = count_calls(coordinator._require_engine().log, "entries")
+        [status] = (await survey_sagas(coordinator, SagaMonitor(), {})).statuses
+    assert status.is_queued and status.service == "shop"
+    assert not reads
