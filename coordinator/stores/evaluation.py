@@ -122,6 +122,8 @@ class Inserts(NamedTuple):
     present: list[bytes]
     """Includes the `deletions`, so that their results are known."""
     empty: list[bytes]
+    bounds: list[Compare]
+    """The bounds of a value that a lone transaction replaces, such as a lock's ticket."""
     puts: dict[bytes, bytes]
     deletions: list[bytes]
     results: list[KVTransactionResult]
@@ -130,7 +132,7 @@ class Inserts(NamedTuple):
 
 def match_inserts(txn: KVTransaction) -> Inserts | None:
     """Return the parts of a transaction that has this form, or None."""
-    found = Inserts([], [], [], {}, [], [])
+    found = Inserts([], [], [], [], {}, [], [])
     for nested in txn.then:
         if not isinstance(nested, KVTransaction) or not nested.then:
             return None
@@ -142,6 +144,10 @@ def match_inserts(txn: KVTransaction) -> Inserts | None:
                     found.present.append(key)
                 case Compare(key, CompareTarget.VALUE, CompareOperator.EQUAL, b"", b""):
                     found.empty.append(key)
+                case Compare(
+                    _, CompareTarget.VALUE, CompareOperator.GREATER | CompareOperator.LESS, _, b""
+                ):
+                    found.bounds.append(compare)
                 case _:
                     return None
         results: list[OperationResult] = []
@@ -157,6 +163,9 @@ def match_inserts(txn: KVTransaction) -> Inserts | None:
                 case _:
                     return None
         found.results.append(KVTransactionResult(True, tuple(results)))
+    # Each number of bounds would need its own prepared statement.
+    if any(len(txn.then) > 1 or bound.key not in found.puts for bound in found.bounds):
+        return None
     return found if found.absent and found.puts and txn.compares else None
 
 

@@ -15,6 +15,7 @@ from syncpoint import Coordinator, LockLost, LockTimeout
 from syncpoint._operations.admin.locks import list_held_locks
 from syncpoint.coordinator.log.base import KeyState
 from syncpoint.coordinator.model import LOCKS, Claim
+from syncpoint.coordinator.stores.postgresql.client import PostgresStore
 from tests.integration.stores.logs import LOGS, new_log_url
 from tests.support.coordinator.lock_holder import NAME, FencedCounter
 from tests.support.coordinator.stalled_memory import StalledMemory
@@ -164,3 +165,21 @@ async def test_releases_of_several_names_share_requests(kind, request):
         assert await list_held_locks(engine.log, engine.members) == []
     finally:
         await coordinator.close()
+
+
+async def test_postgresql_log_passes_a_lock_on_in_single_messages(request, monkeypatch):
+    """Between the two messages of another write, a frozen client would keep its keys locked."""
+    written = []
+    write = PostgresStore._write
+
+    def record(store, session, txn, access, seconds):
+        written.extend(key for key in access.keys if NAME.encode() in key)
+        return write(store, session, txn, access, seconds)
+
+    monkeypatch.setattr(PostgresStore, "_write", record)
+    async with Coordinator(new_log_url("postgresql", request), cluster="shop") as coordinator:
+        for _ in range(2):
+            async with coordinator.lock(NAME):
+                pass
+            await until(lambda: not coordinator._require_engine().releasing)
+    assert written == []
