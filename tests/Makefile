@@ -4,7 +4,7 @@
 	demo-services log-speed log-scale cluster-scale exhaustive simulate ballots crash torture partitions \
 	sleeping-sagas waiting-orders order-latency enqueue-latency consumer-rate consumer-lag queue-speed torture-sagas torture-workers \
 	relay-cost torture-schedules torture-consumers torture-lras soak tck powercuts leaks docs-serve job-cost send-cost whole-path programs \
-	overload
+	overload interface-cost
 
 help-all:
 	@$(LIST_TARGETS) $(MAKEFILE_LIST)
@@ -120,6 +120,9 @@ send-cost: setup  ## compare the CPU of send(connection=...) and using(...).enqu
 job-cost: setup  ## compare the CPU of keyed calls and of a large row with 0.9.0; BY_HAND=1: with plain commits; LARGE=1 STACKS=django: 100 KB and 1 MB in every use
 	@$(BIN)/python -m benchmarks.job_cost $(if $(LARGE),--large) $(if $(STACKS),--stacks $(STACKS)) \
 	    $(if $(BY_HAND),--by-hand)
+
+interface-cost: setup  ## INTERFACES='lock mysql': compare called services, locks, snapshots, enqueues, Django handlers, MySQL and commands with plain code
+	@$(BIN)/python -m benchmarks.interfaces $(if $(INTERFACES),--interfaces $(INTERFACES))
 
 whole-path: setup  ## CODE='polling direct' LOADS=steady BATCH=100: compare the path from a request to a consumer's row with hand-written outboxes and 0.9.0
 	@$(BIN)/python -m benchmarks.whole_path $(if $(CODE),--code $(CODE)) $(if $(LOADS),--loads $(LOADS)) \

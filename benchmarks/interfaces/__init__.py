@@ -1,0 +1,1 @@
+"""Compare further interfaces with their plainest equivalents: `make interface-cost`."""
