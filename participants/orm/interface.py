@@ -62,6 +62,10 @@ class ORMBranch(Protocol):
     def is_lost(self) -> bool:
         """True if the connection was closed, so that the ORM must discard it."""
 
+    def ensure_begun(self) -> None:
+        """Send BEGIN now if it is waiting for the first statement. Blocks the thread."""
+        return
+
     def before_statement(self, statement: str) -> None:
         """Raise `TransactionError` unless the statement would be part of the branch."""
         return

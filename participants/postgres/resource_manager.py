@@ -385,7 +385,7 @@ class PostgresResourceManager:
             begin = self._options_for(transaction)
             unreachable = partial(self._unreachable_error, transaction)
             if not session.is_pooled:
-                can_defer = owner is self.pool
+                can_defer = owner.defers_begin
                 return await entry.branch.begin(session, begin, unreachable if can_defer else None)
             with self.pool.capacity.detect_exhaustion(self._count_in_use):
                 return await entry.branch.begin(session, begin, pooler_deadline=deadline)

@@ -405,6 +405,8 @@ class _ConnectionHooks:
     def _call_joined(self, method: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
         if block := self.find_block():
             block.join()
+            if block.branch is not None:  # an older cursor cannot stream before BEGIN
+                block.branch.ensure_begun()
         return method(*args, **options)
 
     def _make_cursor(self, make: Callable[[Any], Any], cursor: Any) -> Any:

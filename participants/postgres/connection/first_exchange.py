@@ -42,6 +42,7 @@ then read BEGIN's result as its own, and the statement would be repeated on a ne
 _SHORT_TYPES = (int, float, type(None), Decimal, UUID, date, time, timedelta, Enum)
 _SHORT_LENGTH = 32
 _MAX_DEPTH = 16
+_CLIENT_CURSORS = (psycopg.ClientCursor, psycopg.AsyncClientCursor)
 _BEGIN_TAGS = {b"BEG": b"BEGIN", b"SET": b"SET", b"SEL": b"SELECT 1", b"END": b"COMMIT"}
 """The tag that confirms each command of a BEGIN, by the command's first three letters."""
 # Not COPY, nor the commands after which psycopg deallocates its prepared statements.
@@ -108,10 +109,13 @@ class UserStatement(msgspec.Struct, eq=False):
         connection = self.raw
         threshold = self.threshold
         result_format = cursor.format
+        cursor_class: Any = type(cursor)
         try:
             if threshold is not None:  # use a prepared statement, but do not create one
                 connection.prepare_threshold = sys.maxsize
-            if result_format == Format.TEXT:
+            if isinstance(cursor, _CLIENT_CURSORS):
+                cursor.__class__ = psycopg_compat.extended_cursor_class(cursor_class)
+            elif result_format == Format.TEXT:
                 cursor.format = psycopg_compat.EXTENDED_TEXT
             next(self.exchange)
         except psycopg.OperationalError:
@@ -119,6 +123,7 @@ class UserStatement(msgspec.Struct, eq=False):
         finally:
             connection.prepare_threshold = threshold
             cursor.format = result_format
+            cursor.__class__ = cursor_class
         return True
 
     def restart(self) -> PQGen[Any]:
@@ -126,7 +131,7 @@ class UserStatement(msgspec.Struct, eq=False):
         if not self.joins_pipeline:
             return self.exchange
         self.exchange.close()
-        return psycopg_compat.recreate_execute(self.arguments)
+        return psycopg_compat.recreate_exchange(self.exchange, self.arguments)
 
 
 class FirstExchange(msgspec.Struct, eq=False):

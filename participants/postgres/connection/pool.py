@@ -56,6 +56,7 @@ class PostgresPool:
     """
 
     login_role = b"RESET ROLE"
+    defers_begin = True
 
     def __init__(
         self,

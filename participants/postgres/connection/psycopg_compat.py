@@ -9,6 +9,8 @@ Two optimizations need private names:
 `verify` exercises them on the first connection of the process. On a mismatch it logs one warning,
 and managed connections stop preparing statements and always take the thorough session reset.
 
+`Cursor._execute_send` is overridden to send a client-side cursor's statement with BEGIN.
+
 Barriers raise `Connection._num_transactions`, if it exists, to send BEGIN and COMMIT with their own
 statements while psycopg rejects `commit()` and `rollback()`.
 
@@ -22,8 +24,8 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext, suppress
-from types import SimpleNamespace
+from contextlib import contextmanager, suppress
+from functools import lru_cache
 from typing import Any, NamedTuple, Protocol
 
 import psycopg
@@ -84,6 +86,25 @@ class _ExtendedText(int):
 
 
 EXTENDED_TEXT = _ExtendedText(Format.TEXT)
+
+
+def derive_class(cls: type, methods: Mapping[str, Any]) -> type:
+    """Return a subclass of the same name and layout, to which an instance can be switched."""
+    names = {"__slots__": (), "__module__": cls.__module__, "__qualname__": cls.__qualname__}
+    return type(cls.__name__, (cls,), {**names, **methods})
+
+
+@lru_cache(maxsize=100)
+def extended_cursor_class(cls: Any) -> type:
+    """Return a subclass of a client-side cursor that uses the extended query protocol.
+
+    If psycopg stops calling that method, the statement is repeated after BEGIN.
+    """
+
+    def send(self: Any, *args: Any, **options: Any) -> None:
+        cls._execute_send(self, *args, **options | {"force_extended": True})
+
+    return derive_class(cls, {"_execute_send": send})
 
 
 class _Mismatch(Exception):
@@ -184,38 +205,11 @@ def rebind_notifies(exchange: PQGen[Any], pgconn: Any) -> PQGen[Any]:
     return rebound
 
 
-def recreate_execute(arguments: Mapping[str, Any]) -> PQGen[Any]:
-    """Return a new exchange for a call of `Cursor.execute`, given the arguments of the first.
-
-    The caller still holds the connection's lock, so the call is repeated on a stand-in connection
-    that returns the exchange instead of running it.
-    """
-    cursor = arguments["self"]
-    query = arguments["query"]
-    parameters = arguments["params"]
-    options = {"prepare": arguments["prepare"], "binary": arguments["binary"]}
-    connection = cursor.connection
-    exchanges = []
-    if cursor.closed:
-        raise psycopg.InterfaceError("the cursor is closed")
-
-    def capture(exchange: PQGen[Any]) -> None:
-        exchanges.append(exchange)
-        raise _Intercepted
-
-    stand_in = SimpleNamespace(
-        pgconn=connection.pgconn, adapters=None, lock=nullcontext(), wait=capture
-    )
-    rebind_cursor(cursor, stand_in)
-    try:
-        with suppress(_Intercepted):
-            if isinstance(cursor, psycopg.Cursor):
-                psycopg.Cursor.execute(cursor, query, parameters, **options)
-            else:
-                psycopg.AsyncCursor.execute(cursor, query, parameters, **options).send(None)
-    finally:
-        rebind_cursor(cursor, connection)
-    return exchanges[0]
+def recreate_exchange(exchange: Any, arguments: Mapping[str, Any]) -> PQGen[Any]:
+    """Return an exchange that has not started, for the same call of a cursor's generator."""
+    options = dict(arguments)
+    recreated: PQGen[Any] = getattr(options.pop("self"), exchange.__name__)(**options)
+    return recreated
 
 
 def closed_pgconn() -> Any:

@@ -97,6 +97,14 @@ class SessionResetPlan(msgspec.Struct, frozen=True):
     """The SQL that restores the session's initial role; empty if that is the login role."""
     releases_limit_locks: bool
     """False if it keeps the session's advisory locks, and expects no limit lock among them."""
+    keeps_state: bool = False
+    """True for a session of the application, which loses only its limit lock."""
+
+    @classmethod
+    def from_unlock(cls, unlock: str) -> SessionResetPlan:
+        """Build the plan that runs only the query `unlock`."""
+        step = ResetStep.from_statements([unlock], None)
+        return cls(step, step, None, b"", releases_limit_locks=True, keeps_state=True)
 
     @classmethod
     def from_baseline(

@@ -117,7 +117,7 @@ class ServerConnection:
         self.close_deferred = False
         """Abandoned while a task or thread waits on it; that waiter closes it when it wakes."""
         self.reset_plan: SessionResetPlan | None = None
-        """How to reset the session; None for a caller-owned one, which is not reset."""
+        """How to reset the session; None for a caller-owned one that needs nothing undone."""
         self.needs_reset = False
         """True if user code has used the session since its last reset."""
         self.is_pinned = False
@@ -259,6 +259,11 @@ class ServerConnection:
         """
         reply = await self._execute_or_raise(self._server_info_query)
         self.server_info = parse_server_info(reply, self.server_info)
+
+    @property
+    def keeps_state(self) -> bool:
+        """True if the session returns to its owner with the state that its user has left."""
+        return self.reset_plan is None or self.reset_plan.keeps_state
 
     @property
     def set_role(self) -> bytes:
@@ -429,6 +434,9 @@ class ServerConnection:
             or results[end - 1].command_status not in _TRANSACTION_END_TAGS
         ):
             return _until_transaction_end(results)  # the reset has not run to its end
+        if self.keeps_state:
+            self.needs_reset = False
+            return results[:end]
         is_reset = self.pgconn.parameter_status(b"session_authorization") == reset.role
         schema: str | None = _NO_SCHEMA
         if reset.expected:

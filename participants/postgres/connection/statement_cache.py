@@ -53,7 +53,7 @@ class StatementCache:
         self.limits: tuple[int | None, int | None] | None = None
         self.has_changed_threshold = False
         self.was_resized = False
-        self._first_counts: dict[int, int] = {}
+        self.first_counts: dict[int, int] = {}
         """Number of branches that began with a statement, by hash of text and parameter types."""
         self._known_texts: dict[int, bool] = {}
         """The result of `record`, by hash of a text that needs no thorough reset."""
@@ -105,11 +105,11 @@ class StatementCache:
         for value in values:
             # psycopg chooses smallint, integer or bigint by the value.
             signature.append(value.bit_length() // 16 if type(value) is int else type(value))
-        if len(self._first_counts) >= MAX_KNOWN_TEXTS:
-            self._first_counts.clear()
+        if len(self.first_counts) >= MAX_KNOWN_TEXTS:
+            self.first_counts.clear()
         key = hash(tuple(signature))
-        count = self._first_counts.get(key, 0)
-        self._first_counts[key] = count + 1
+        count = self.first_counts.get(key, 0)
+        self.first_counts[key] = count + 1
         return (
             threshold is None
             or count < threshold
@@ -171,7 +171,7 @@ class StatementCache:
 
     def forget(self, raw: BaseConnection[Any]) -> None:
         """Discard the prepared statements, which may depend on objects that no longer exist."""
-        self._first_counts.clear()
+        self.first_counts.clear()
         if self.is_shared:
             self.needs_deallocation |= psycopg_compat.forget_prepared_statements(raw)
 

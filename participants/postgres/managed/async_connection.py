@@ -8,14 +8,14 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from contextlib import aclosing, asynccontextmanager
+from contextlib import asynccontextmanager
 from functools import lru_cache, partial, wraps
 from operator import attrgetter
 from types import TracebackType
 from typing import Any
 
 import psycopg
-from psycopg import AsyncConnection, AsyncCursor, AsyncServerCursor, AsyncTransaction
+from psycopg import AsyncConnection, AsyncCursor, AsyncTransaction
 from psycopg.abc import Params, PQGen, Query
 from psycopg.pq import Format
 from psycopg.rows import Row
@@ -24,15 +24,14 @@ from syncpoint.coordinator.transaction.unawaited import format_call
 
 from ..connection.channel import FOREIGN_LOOP, ExchangeTimeout
 from ..connection.first_exchange import BeginUnconfirmed, FirstExchange
-from ..connection.psycopg_compat import rebind_notifies
+from ..connection.psycopg_compat import derive_class, exchange_arguments, rebind_notifies
 from .base import (
     ASYNC_REJECTIONS,
     CANCEL_TIMEOUT,
     BaseManagedConnection,
-    derive_class,
-    empty_exchange,
     fail_savepoint_if_unusable,
 )
+from .before_begin import cursor_class_before_begin
 
 _TRACKER = "connection.context.handed_out"
 CURSOR_METHODS = (
@@ -85,26 +84,8 @@ def _instruction_offset(generator: Any) -> int | None:
 @lru_cache(maxsize=100)
 def tracked_cursor_class(cls: type) -> type:
     """Return a subclass of the cursor class whose asynchronous methods are tracked."""
-    original: Any = cls
-
-    @wraps(original.stream)
-    async def stream(self: Any, query: Query, *args: Any, **options: Any) -> Any:
-        await self.connection._wait_for_begin()
-        async with aclosing(original.stream(self, query, *args, **options)) as rows:
-            async for row in rows:
-                yield row
-
-    @wraps(original.execute)
-    async def execute(self: Any, query: Query, *args: Any, **options: Any) -> Any:
-        await self.connection._wait_for_begin()
-        return await original.execute(self, query, *args, **options)
-
-    methods = track_methods(cls, CURSOR_METHODS, _TRACKER)
-    # These two reject a pipeline before they take the lock, so they could meet that of BEGIN.
-    methods["stream"] = _track_method(stream, _TRACKER)
-    if issubclass(cls, AsyncServerCursor):
-        methods["execute"] = _track_method(execute, _TRACKER)
-    return derive_class(cls, methods)
+    waiting = cursor_class_before_begin(cls)
+    return derive_class(waiting, track_methods(waiting, CURSOR_METHODS, _TRACKER))
 
 
 class ManagedAsyncConnection(BaseManagedConnection[Row], AsyncConnection[Row]):
@@ -132,7 +113,7 @@ class ManagedAsyncConnection(BaseManagedConnection[Row], AsyncConnection[Row]):
                     return None  # type: ignore[return-value]  # the result of `execute`
                 gen = remainder
             if self._rebound is not None:
-                self._rebind(arguments.get("self"))
+                self._rebind(exchange_arguments(gen).get("self"))
                 gen = rebind_notifies(gen, self.pgconn)
             if timeout is not None:  # psycopg expects its own timeout exception
                 self._session.channel.detach()
@@ -185,11 +166,6 @@ class ManagedAsyncConnection(BaseManagedConnection[Row], AsyncConnection[Row]):
         finally:
             self._end_first_exchange(first, arguments)
         return gen if statement is None else statement.restart()
-
-    async def _wait_for_begin(self) -> None:
-        if not self.has_begun:
-            async with self.lock:
-                await self.wait(empty_exchange())
 
     @asynccontextmanager
     async def transaction(

@@ -11,12 +11,11 @@ import socket
 import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from functools import lru_cache
 from types import TracebackType
 from typing import Any
 
 import psycopg
-from psycopg import Connection, ServerCursor, Transaction
+from psycopg import Connection, Transaction
 from psycopg.abc import PQGen
 from psycopg.rows import Row
 
@@ -24,16 +23,10 @@ from syncpoint.coordinator.runtime.loop_thread import run_on_loop
 
 from ..connection.channel import ExchangeTimeout, run_blocking
 from ..connection.first_exchange import BeginUnconfirmed, FirstExchange
-from ..connection.psycopg_compat import rebind_notifies
+from ..connection.psycopg_compat import exchange_arguments, rebind_notifies
 from ..connection.server_connection import ServerConnection
-from .base import (
-    REJECTIONS,
-    BaseManagedConnection,
-    BranchContext,
-    derive_class,
-    empty_exchange,
-    fail_savepoint_if_unusable,
-)
+from .base import REJECTIONS, BaseManagedConnection, BranchContext, fail_savepoint_if_unusable
+from .before_begin import cursor_class_before_begin
 
 
 class ManagedSyncConnection(BaseManagedConnection[Row], Connection[Row]):
@@ -70,7 +63,7 @@ class ManagedSyncConnection(BaseManagedConnection[Row], Connection[Row]):
                     return None  # type: ignore[return-value]  # the result of `execute`
                 gen = remainder
             if self._rebound is not None:
-                self._rebind(arguments.get("self"))
+                self._rebind(exchange_arguments(gen).get("self"))
                 gen = rebind_notifies(gen, self.pgconn)
             if timeout is not None:  # psycopg expects its own timeout exception
                 return super().wait(gen, timeout=timeout)
@@ -126,11 +119,6 @@ class ManagedSyncConnection(BaseManagedConnection[Row], Connection[Row]):
         with self._begin_lock:
             super().begin_blocking()
 
-    def _wait_for_begin(self) -> None:
-        if not self.has_begun:
-            with self.lock:
-                self.wait(empty_exchange())
-
     @contextmanager
     def transaction(
         self, savepoint_name: str | None = None, force_rollback: bool = False
@@ -150,7 +138,7 @@ class ManagedSyncConnection(BaseManagedConnection[Row], Connection[Row]):
         cursor = super().cursor(*args, **options)
         if not self.has_begun:
             cursor_class: Any = type(cursor)
-            cursor.__class__ = _cursor_class_before_begin(cursor_class)
+            cursor.__class__ = cursor_class_before_begin(cursor_class)
         return self._track_cursor(cursor)
 
     def __enter__(self) -> ManagedSyncConnection[Row]:
@@ -201,22 +189,6 @@ class ManagedSyncConnection(BaseManagedConnection[Row], Connection[Row]):
 
 for _name, _method in REJECTIONS.items():
     setattr(ManagedSyncConnection, _name, _method)
-
-
-@lru_cache(maxsize=100)
-def _cursor_class_before_begin(cls: Any) -> type:
-    """Make the methods that reject a pipeline wait until that of BEGIN has ended."""
-
-    def stream(self: Any, *args: Any, **options: Any) -> Iterator[Any]:
-        self.connection._wait_for_begin()
-        yield from cls.stream(self, *args, **options)
-
-    def execute(self: Any, *args: Any, **options: Any) -> Any:
-        self.connection._wait_for_begin()
-        return cls.execute(self, *args, **options)
-
-    declares = {"execute": execute} if issubclass(cls, ServerCursor) else {}
-    return derive_class(cls, {"stream": stream, **declares})
 
 
 class _SyncSavepoint(Transaction):

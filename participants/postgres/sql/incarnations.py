@@ -254,3 +254,7 @@ class IdentityCache:
             self._identities[key] = info
         if len(self._identities) > MAX_CONNECTIONS:
             del self._identities[next(iter(self._identities))]
+
+    def clear(self) -> None:
+        """Make every connection ask its server again, which also shows whether it is alive."""
+        self._identities.clear()

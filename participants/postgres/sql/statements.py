@@ -35,6 +35,7 @@ from .time_limits import (
     ALLOWS_LIMIT_LOCKS,
     IS_LIMIT_LOCK,
     MAX_LOCK_SECONDS,
+    limit_seconds,
     take_limit_lock,
 )
 
@@ -534,7 +535,7 @@ class BeginOptions(msgspec.Struct, frozen=True):
         `synchronous_commit` is on by default, the pre-commit check detects and undoes any change by
         the user.
         """
-        seconds = idle_limit_ms // 1000 + 1  # the server ignores an idle limit that is not shorter
+        seconds = limit_seconds(idle_limit_ms)
         if server_info.transaction_timeout:
             if server_info.transaction_timeout > seconds:  # a running timer ignores other values
                 begin += "; SET LOCAL transaction_timeout = 0"

@@ -14,7 +14,7 @@ transaction of the session. All times are the server's.
 A query in the branch would take its snapshot, after which SET TRANSACTION fails. So the lock is a
 session's, and is taken in a transaction of its own to which the branch is chained. It lasts until
 the session's reset or its next branch, and does not pass to the prepared transaction. Behind a
-pooler, the message that ends the branch releases it.
+pooler, and after a deferred BEGIN, the message that ends the branch releases it.
 
 PostgreSQL cannot check and signal a session atomically. An owner that resumes in between may lose
 the session's next transaction instead, as with any lost connection.
@@ -63,13 +63,19 @@ _UNLOCK_HELD = (
     f"(nullif({_HELD_KEYS}, '')::int[])[1], (nullif({_HELD_KEYS}, '')::int[])[2])"
 )
 # The server warns if the application has released all advisory locks in the meantime.
-_UNLOCK = f"set_config('client_min_messages', 'error', true), {_UNLOCK_HELD}"
+_HIDE_WARNINGS = "set_config('client_min_messages', 'error', true)"
+_UNLOCK = f"{_HIDE_WARNINGS}, {_UNLOCK_HELD}"
 _UNLOCK_LISTED = (
     "SELECT count(pg_advisory_unlock_shared(classid::int, objid::int)) FROM pg_locks "
     f"WHERE pid = pg_backend_pid() AND {IS_LIMIT_LOCK}"
 )
 UNLOCK_LIMITS = f"({_UNLOCK_LISTED})"
 """An expression that releases the session's limit locks, and no others."""
+
+
+def limit_seconds(idle_limit_ms: int) -> int:
+    """Return a branch's limit. The server ignores an idle limit that is not shorter."""
+    return idle_limit_ms // 1000 + 1
 
 
 def take_limit_lock(xid: Xid, seconds: int, *, will_reset: bool) -> str:
@@ -89,6 +95,12 @@ def take_limit_lock(xid: Xid, seconds: int, *, will_reset: bool) -> str:
     if zlib.crc32(str(xid).encode()) % SCAN_INTERVAL == 0:
         unlock += f", ({_UNLOCK_LISTED} AND {_HELD_KEYS} = '')"  # RESET ALL clears only the setting
     return f"SELECT {unlock}, pg_try_advisory_lock_shared({limit_key}, {stored_key}); END AND CHAIN"
+
+
+def release_limit_lock(log: LogId, seconds: int) -> str:
+    """Build the query that undoes `take_limit_lock` with `will_reset`, and changes nothing else."""
+    keys = f"{_PREFIX + seconds}, {_log_key(log)}"
+    return f"SELECT {_HIDE_WARNINGS}, pg_advisory_unlock_shared({keys})"
 
 
 def limit_own_transaction(log: LogId) -> str:

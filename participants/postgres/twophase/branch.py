@@ -1042,7 +1042,7 @@ def _close_if_unusable(session: AnySession, reply: PostgresReply) -> None:
 
 def _is_enlisted(session: AnySession) -> bool:
     """Return True if the session returns to its owner without a reset."""
-    return isinstance(session, DriverSession) or session.reset_plan is None
+    return isinstance(session, DriverSession) or session.keeps_state
 
 
 def _identify_database(server_info: PostgresServerInfo) -> str:

@@ -1,8 +1,9 @@
 """The connection of a branch, from BEGIN until it returns to its owner, on each kind of driver.
 
 With libpq, BEGIN usually travels with the user's first statement. It is sent immediately behind a
-pooler, and on an enlisted connection, whose owner may already hold its libpq object. An enlisted
-connection must log in as the participant's role, which has to own the prepared branch.
+pooler, and on a psycopg connection that the application enlists itself, whose cursors and libpq
+object it may already hold. An enlisted connection must log in as the participant's role, which has
+to own the prepared branch.
 
 Only psycopg has the *fast path*, which sends a request without creating a task (see
 `FastPathParticipant`). With SQLAlchemy, asyncpg still checks and prepares a known writer in one
@@ -32,11 +33,12 @@ from ..connection import capacity
 from ..connection.driver import ConnectionState
 from ..connection.driver_session import AnySession, CommitGuard, DriverSession
 from ..connection.psycopg_compat import begin_statement
+from ..connection.reset import SessionResetPlan
 from ..connection.server_connection import RESPONSE_TIMEOUT, ServerConnection
 from ..managed.base import BranchContext
 from ..managed.external import AnyManagedConnection
 from ..managed.sync_connection import ManagedSyncConnection
-from ..sql import statements
+from ..sql import statements, time_limits
 from ..sql.responses import DatabaseUnavailable, PostgresReply, is_pooler_exhausted
 from ..sql.statements import BeginOptions
 from .completion import PostgresBranchCompleter
@@ -107,6 +109,8 @@ class SessionOwner(Protocol):
     """The owner of a libpq session: a pool, or the caller who enlisted it."""
 
     login_role: bytes
+    defers_begin: bool
+    """True if BEGIN may wait for the first statement."""
 
     def release(self, session: ServerConnection, /) -> None:
         """Take the session back, in whatever state it is."""
@@ -188,6 +192,12 @@ class LibpqConnection:
         session = self.session
         if session is None:
             raise TransactionError(f"{self._name}: {TRANSACTION_OVER}")
+        if session.reset_plan is None and session.server_info.uses_limit_locks:
+            # In a pipeline, the limit lock cannot be tied to one transaction. It must be released.
+            seconds = time_limits.limit_seconds(_idle_limit_ms(self._context.deadline - now))
+            if seconds <= time_limits.MAX_LOCK_SECONDS:
+                unlock = time_limits.release_limit_lock(self._context.xid.log, seconds)
+                session.reset_plan = SessionResetPlan.from_unlock(unlock)
         session.needs_reset = session.reset_plan is not None
         return self._begin_sql(session, now).split(b"; ")
 

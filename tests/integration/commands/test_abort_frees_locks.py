@@ -33,6 +33,7 @@ from tests.support.operations.hanging_owner import (
 )
 from tests.support.participants.http.services import open_shop
 from tests.support.participants.mysql.clients import balance, is_running
+from tests.support.participants.postgres.clients import open_client
 from tests.support.proxy import Proxy
 from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import new_log, query, temporary_role
@@ -114,6 +115,34 @@ async def test_owner_releases_blocked_thread_and_keeps_enclosing_lock(log, datab
         finally:
             proceed.set()
             await thread  # raises LockLost if the enclosing lock was freed
+    assert query(database, BALANCE) == [(90,)]
+
+
+@pytest.mark.usefixtures("unwatched")
+async def test_session_of_frozen_owner_is_ended(log, database):
+    owner, proceed = create_coordinator(log, database), asyncio.Event()
+    (accounts,) = owner.participants
+
+    @owner.transactional(timeout=280, attempts=1)
+    async def hang():
+        await accounts.enlist(client.target)
+        await client.execute(DEBIT)
+        await proceed.wait()
+
+    async with (
+        owner,
+        create_coordinator(log, database) as operator,
+        open_client("psycopg AsyncSession", database) as client,
+    ):
+        hanging = asyncio.create_task(hang())
+        try:
+            transaction = await find_published(operator)
+            async with waiting_client(database) as waiter:
+                await abort_and_expect_free(operator, transaction, waiter)
+        finally:
+            proceed.set()
+        with pytest.raises(TransactionAborted):
+            await hanging
     assert query(database, BALANCE) == [(90,)]
 
 

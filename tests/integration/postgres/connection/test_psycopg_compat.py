@@ -317,4 +317,4 @@ def test_private_psycopg_names_appear_only_in_compat_module():
         for path in directory.rglob("*.py")
         if (names := find_psycopg_internals(path.read_text(), internals))
     }
-    assert names_found == {"psycopg_compat.py": {"_prepared", "_num_transactions"}}
+    assert names_found == {"psycopg_compat.py": {"_execute_send", "_prepared", "_num_transactions"}}

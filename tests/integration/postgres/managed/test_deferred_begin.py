@@ -9,7 +9,7 @@ import signal
 import threading
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, ExitStack
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from datetime import date
 from decimal import Decimal
 from functools import partial
@@ -17,13 +17,16 @@ from functools import partial
 import psycopg
 import pytest
 from psycopg import sql
-from psycopg.pq import TransactionStatus
+from psycopg.pq import Format, TransactionStatus
 from psycopg.rows import dict_row
 from psycopg.types import TypeInfo
 from psycopg.types.json import Json
 from psycopg.types.string import TextLoader
+from sqlalchemy import create_engine
+from sqlalchemy.ext.asyncio import create_async_engine
 
 from syncpoint import Coordinator, TransactionAborted, TransactionError
+from syncpoint.participants.postgres.connection import psycopg_compat
 from syncpoint.participants.postgres.connection.first_exchange import UserStatement, is_pipelinable
 from syncpoint.participants.postgres.managed import base
 from syncpoint.participants.postgres.twophase import connections
@@ -32,8 +35,11 @@ from syncpoint.postgres import PostgreSQL
 from tests.support.held_clock import clock_held
 from tests.support.participants.postgres.bank import SLOW, TAKE, is_sleeping, is_statement_running
 from tests.support.participants.postgres.branches import BALANCE
+from tests.support.participants.postgres.orm import sqlalchemy_url
+from tests.support.participants.postgres.time_limits import count_transactions
 from tests.support.proxy import Fault, Proxy
 from tests.support.round_trips import RoundTripCounter
+from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import query
 from tests.support.waiting import PATIENCE, until, until_blocking
 
@@ -53,14 +59,46 @@ class Client:
         if self.is_blocking:
             return await asyncio.to_thread(self.run_blocking, body, **options)
         async with self.coordinator.transaction(**options):
-            return await body(await self.accounts.connection())
+            return await self._call(body)
 
     def run_blocking(self, body, **options):
         with self.coordinator.blocking.transaction(**options):
             try:
-                body(self.accounts.blocking.connection()).send(None)
+                self._call(body).send(None)
             except StopIteration as stop:
                 return stop.value
+
+    async def _call(self, body):
+        return await body(await self.get_connection())
+
+    async def get_connection(self):
+        accounts = self.accounts.blocking if self.is_blocking else self.accounts
+        return await resolve(accounts.connection())
+
+
+class EngineClient(Client):
+    """A `Client` whose body gets the driver's connection of a session on an engine."""
+
+    def __init__(self, url, is_blocking):
+        create = create_engine if is_blocking else create_async_engine
+        self.engine = create(sqlalchemy_url(url, "psycopg"))
+        super().__init__(self.engine, is_blocking)
+
+    async def get_connection(self):
+        if self.is_blocking:
+            return self.accounts.blocking.session().connection().connection.driver_connection
+        connection = await (await self.accounts.session()).connection()
+        return (await connection.get_raw_connection()).driver_connection
+
+
+@asynccontextmanager
+async def open_engine_client(url, is_blocking):
+    client = EngineClient(url, is_blocking)
+    try:
+        async with client.coordinator:
+            yield client
+    finally:
+        await resolve(client.engine.dispose())
 
 
 async def resolve(result):
@@ -96,6 +134,12 @@ async def proxy(postgres_server):
 async def client(proxy, database, is_blocking):
     client = Client(proxy.url(database), is_blocking)
     async with client.coordinator:
+        yield client
+
+
+@pytest.fixture
+async def engine_client(proxy, database, is_blocking):
+    async with open_engine_client(proxy.url(database), is_blocking) as client:
         yield client
 
 
@@ -135,6 +179,13 @@ def take_by_client_cursor(connection):
     return kind(connection).execute(TAKE_AMOUNT, (1,))
 
 
+async def take_after_constructed_cursor(connection):
+    is_blocking = isinstance(connection, psycopg.Connection)
+    kind = psycopg.ServerCursor if is_blocking else psycopg.AsyncServerCursor
+    assert await within(kind(connection, "named"), lambda named: fetch(named, CANARY)) == (True,)
+    await resolve(connection.execute(TAKE))
+
+
 FIRST_EXCHANGES = {
     "parameters": lambda c: c.execute(TAKE_AMOUNT, (1,)),
     "no parameters": lambda c: c.execute(TAKE),
@@ -153,6 +204,7 @@ FIRST_EXCHANGES = {
     "type lookup": take_after_type_lookup,
     "notifications": take_after_notifications,
     "client cursor": take_by_client_cursor,
+    "constructed cursor": take_after_constructed_cursor,
 }
 
 
@@ -169,6 +221,106 @@ async def test_first_exchange_of_any_kind_runs_once_in_branch(client, proxy, dat
 
         assert await client.run(body) == ((99 - balance,), [(100 - balance,)]), name
     assert len(proxy.fired) == is_dead * len(FIRST_EXCHANGES)
+
+
+async def test_first_exchange_of_any_kind_on_engine_is_in_branch(engine_client, proxy, database):
+    """The proxy runs on the event loop, so BEGIN would get no response if it blocked that loop."""
+    for balance, (name, take) in enumerate(FIRST_EXCHANGES.items()):
+
+        async def body(connection, take=take):
+            assert connection.info.transaction_status is TransactionStatus.INTRANS
+            assert not connection.info.pipeline_status
+            assert not count_transactions(database)
+            await resolve(take(connection))
+            assert type(connection) in (psycopg.Connection, psycopg.AsyncConnection)
+            assert await fetch(connection, CANARY) == (True,)
+            return await fetch(connection, BALANCE), query(database, BALANCE)
+
+        assert await engine_client.run(body) == ((99 - balance,), [(100 - balance,)]), name
+
+
+@pytest.mark.parametrize("fault", [Fault.LOSE_REQUEST, Fault.LOSE_ANSWER])
+async def test_first_exchange_on_dead_connection_of_engine_aborts_retryably(
+    engine_client, proxy, database, fault
+):
+    for name in ("parameters", "script", "stream"):
+
+        async def body(connection, take=FIRST_EXCHANGES[name]):
+            proxy.on(b"BEGIN", fault)
+            await resolve(take(connection))
+
+        with pytest.raises(TransactionAborted, match="found dead") as raised:
+            await engine_client.run(body)
+        assert raised.value.retryable
+    await engine_client.run(take_by_stream)
+    assert query(database, BALANCE) == [(99,)]
+
+
+@pytest.mark.usefixtures("no_periodic_sweeps")
+@pytest.mark.parametrize("is_blocking", [False])
+async def test_dead_connections_of_engine_abort_only_one_transaction(engine_client, proxy):
+    """The connections seem alive until a request is sent, as after the restart of a host."""
+    barrier = asyncio.Barrier(3)
+
+    async def hold(connection):
+        await barrier.wait()
+        return connection.info.backend_pid
+
+    processes = await asyncio.gather(*(engine_client.run(hold) for _ in range(3)))
+    for _ in processes:
+        proxy.on(b"", Fault.LOSE_REQUEST)
+    with pytest.raises(TransactionAborted, match="found dead"):
+        await engine_client.run(take_by_stream)
+    await engine_client.run(take_by_stream)
+    assert len(proxy.fired) == len(processes)
+
+
+async def test_engine_behind_pooler_begins_before_first_statement(database, is_blocking):
+    async def body(connection):
+        assert count_transactions(database) == 1
+        await take_by_stream(connection)
+
+    with Pgbouncer([database], {"pool_mode": "transaction"}) as pooler:
+        async with open_engine_client(*pooler.urls, is_blocking) as client:
+            await client.run(body)
+    assert query(database, BALANCE) == [(99,)]
+
+
+async def test_failed_begin_on_engine_reports_its_error(engine_client, database, monkeypatch):
+    monkeypatch.setattr(connections, "IDLE_GRACE_SECONDS", -1000)  # the server rejects this SET
+    with pytest.raises(TransactionAborted, match=r"BEGIN failed .* outside the valid range"):
+        await engine_client.run(lambda connection: fetch(connection, TAKE))
+    assert query(database, BALANCE) == [(100,)]
+
+
+async def test_unused_connection_of_engine_sends_nothing_and_is_reused(engine_client, proxy):
+    async def get_connection(connection):
+        return connection, connection.cursor()
+
+    connection, cursor = await engine_client.run(get_connection)
+    begins = proxy.count(b"syncpoint.branch")
+    assert (await engine_client.run(get_connection))[0] is connection
+    assert proxy.count(b"syncpoint.branch") == begins
+    assert not connection.pgconn.pipeline_status
+    rows = cursor.stream("SELECT 1")
+    if engine_client.is_blocking:  # the proxy needs the event loop
+        assert await asyncio.to_thread(list, rows) == [(1,)]
+    else:
+        assert [row async for row in rows] == [(1,)]
+
+
+async def test_client_cursor_sends_first_statement_with_begin(client, proxy):
+    await client.run(lambda connection: resolve(take_by_client_cursor(connection)))
+    assert any(b"BEGIN" in request and b"UPDATE account" in request for request in proxy.requests)
+
+
+async def test_first_statement_on_engine_is_repeated_if_pipeline_rejects_it(
+    engine_client, database, monkeypatch
+):
+    monkeypatch.setattr(psycopg_compat, "EXTENDED_TEXT", Format.TEXT)
+    returning = f"{TAKE} RETURNING balance"
+    assert await engine_client.run(lambda connection: fetch(connection, returning)) == (99,)
+    assert query(database, BALANCE) == [(99,)]
 
 
 @pytest.mark.parametrize(

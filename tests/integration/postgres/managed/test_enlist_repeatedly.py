@@ -197,17 +197,49 @@ async def test_first_statement_through_libpq_of_session_is_in_branch(
     assert bank.balances() == (100, 100)
 
 
-async def test_libpq_object_saved_before_enlist_is_in_branch(session, database, second_database):
-    bank = Bank((database, second_database))
+async def save_libpq_object(session):
     pgconn = (await (await session.connection()).get_raw_connection()).driver_connection.pgconn
     await session.commit()
+    return pgconn
+
+
+async def test_libpq_object_saved_before_enlist_raises_until_branch_has_begun(
+    session, database, second_database
+):
+    bank = Bank((database, second_database))
+    pgconn = await save_libpq_object(session)
 
     async with bank.coordinator:
         with pytest.raises(ZeroDivisionError):
             async with bank.coordinator.transaction():
                 await bank.accounts.enlist(session)
+                with pytest.raises(psycopg.OperationalError, match="pipeline mode"):
+                    pgconn.exec_(TAKE.encode())
+                await session.execute(text("SELECT 1"))
                 assert pgconn.exec_(TAKE.encode()).command_tuples == 1
                 raise ZeroDivisionError
+    assert bank.balances() == (100, 100)
+
+
+@pytest.mark.parametrize("has_statement", [False, True])
+@pytest.mark.parametrize("use", ["queues a write", "leaves the pipeline"])
+async def test_libpq_object_saved_before_enlist_aborts_if_used_as_pipeline(
+    session, use, has_statement, database, second_database
+):
+    bank = Bank((database, second_database))
+    pgconn = await save_libpq_object(session)
+
+    async with bank.coordinator:
+        with pytest.raises(TransactionAborted, match=r"a saved pgconn|still running"):
+            async with bank.coordinator.transaction():
+                await (await bank.ledger.connection()).execute(GIVE)
+                await bank.accounts.enlist(session)
+                if use == "queues a write":
+                    pgconn.send_query_params(TAKE.encode(), None)
+                else:
+                    pgconn.exit_pipeline_mode()
+                if has_statement:
+                    await session.execute(text(TAKE))
     assert bank.balances() == (100, 100)
 
 

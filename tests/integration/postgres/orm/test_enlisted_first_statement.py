@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from contextlib import suppress
+from functools import partial
 
 import psycopg
 import pytest
@@ -12,6 +13,7 @@ from sqlalchemy import exc, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from syncpoint import Coordinator, TransactionAborted, TransactionError
+from syncpoint.participants.postgres.sql.time_limits import IS_LIMIT_LOCK
 from syncpoint.postgres import PostgreSQL
 from tests.support.held_clock import clock_held
 from tests.support.participants.postgres.orm import sqlalchemy_url
@@ -253,7 +255,40 @@ async def test_cancelled_first_statement_leaves_engine_usable(application):
     assert application.count_rows() == 1
 
 
-@pytest.mark.parametrize("application", [("psycopg", {})], indirect=True, ids=["psycopg"])
+on_psycopg = pytest.mark.parametrize(
+    "application", [("psycopg", {})], indirect=True, ids=["psycopg"]
+)
+
+
+@on_psycopg
+async def test_first_statement_is_prepared_after_several_transactions(application):
+    for _ in range(7):
+        await application.run(insert)
+    async with application.engine.connect() as connection:
+        prepared = await connection.scalars(text("SELECT statement FROM pg_prepared_statements"))
+        assert INSERT in prepared.all()
+
+
+@on_psycopg
+async def test_first_statement_leaves_no_limit_lock(application):
+    """It would apply to the application's later transactions, and a sweep would end those."""
+    held = f"SELECT 1 FROM pg_locks WHERE {IS_LIMIT_LOCK} AND pid = {{}}"
+    processes = set()
+
+    async def run(session, statement):
+        processes.add(process := await session.scalar(text("SELECT pg_backend_pid()")))
+        assert query(application.url, held.format(process))
+        await session.execute(text(statement))
+
+    for statement in (INSERT, "SELECT 1", "SELECT 1 / 0", "RESET ALL", "ROLLBACK", INSERT):
+        with suppress(exc.DBAPIError, TransactionAborted):
+            await application.run(partial(run, statement=statement))
+        (process,) = processes
+        assert not query(application.url, held.format(process)), statement
+    assert application.count_rows() == 2
+
+
+@on_psycopg
 async def test_first_statement_may_evict_prepared_statement(application):
     async with AsyncSession(application.engine) as session:
         raw = await get_driver_connection(session)

@@ -29,12 +29,12 @@ __all__ = ["counter", "log_url", "urls"]
 UPDATE = "UPDATE counted SET balance = balance + 1"
 ROUND_TRIPS = {
     "psycopg-async-url_session": 4,
-    "psycopg-async-session": 6,
-    "psycopg-async-enlisted_session": 6,
+    "psycopg-async-session": 4,
+    "psycopg-async-enlisted_session": 4,
     "psycopg-sync-url_session": 4,
-    "psycopg-sync-session": 6,
-    "psycopg-sync-enlisted_session": 6,
-    "psycopg-sync-connection": 6,  # as with Django
+    "psycopg-sync-session": 4,
+    "psycopg-sync-enlisted_session": 4,
+    "psycopg-sync-connection": 6,
     "asyncpg-async-session": 6,
     "asyncpg-async-connection": 11,
     "psycopg2-sync-session": 13,

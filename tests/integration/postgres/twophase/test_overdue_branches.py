@@ -153,6 +153,17 @@ async def test_overdue_branch_ends_on_every_client(url, route):
                     )
 
 
+async def test_overdue_first_statement_of_session_ends(url):
+    async with (
+        open_service(url) as (coordinator, accounts),
+        open_client("psycopg AsyncSession", url) as client,
+    ):
+        with server_limit(LIMIT), pytest.raises(DBAPIError, match="terminating connection"):
+            async with coordinator.transaction():
+                await accounts.enlist(client.target)
+                await client.execute(SLOW)
+
+
 async def test_overdue_branch_ends_despite_configured_role_and_timeout(url):
     async def configure(connection):
         await connection.execute(
