@@ -344,6 +344,9 @@ class MySQLBranch:
             raise
         self.after_statement(statement)
 
+    def ensure_begun(self) -> None:
+        """Do nothing: XA START is not deferred."""
+
     def before_statement(self, statement: str | None) -> None:
         """Raise `TransactionError` unless the application may run the statement now."""
         failure = self._failure

@@ -89,7 +89,7 @@ class DeferringConnection:
 
     def __init__(self, raw: Any) -> None:
         self._raw = raw
-        self._class: Any = type(raw)
+        self._class = raw.__class__
         self._pgconn = raw.pgconn
         self._pgconn.enter_pipeline_mode()
         raw.__class__ = _connection_class_before_begin(self._class)

@@ -276,7 +276,7 @@ class _SnapshotChecks(BaseManagedConnection[Any]):
         _check(self.context.participant, query if may_end else "", is_open=is_open)
         return True
 
-    def report_early_end(self) -> None:
+    def report_early_end(self, reason: str = "") -> None:
         """Do nothing: no work was lost."""
 
     def _unusable_error(self) -> TransactionError:

@@ -386,7 +386,8 @@ async def test_libpq_of_dead_session_aborts_retryably(database, is_blocking):
     async def body(connection):
         process = connection.info.backend_pid
         query(database, f"SELECT pg_terminate_backend({process})")
-        until_blocking(lambda: not query(database, f"SELECT FROM pg_stat_get_activity({process})"))
+        activity = f"SELECT 1 FROM pg_stat_get_activity({process})"
+        until_blocking(lambda: not query(database, activity))
         with pytest.raises(psycopg.OperationalError, match="did not confirm BEGIN"):
             connection.pgconn.exec_(TAKE.encode())
 
