@@ -427,6 +427,8 @@ class ServerConnection:
     def _strip_reset_results(self, reset: ResetStep, results: list[PGresult]) -> list[PGresult]:
         """Verify the results of an appended reset, and return the results that precede them."""
         self._pending_reset = None
+        if self.keeps_state and not self.is_idle:
+            return results  # an error after COMMIT AND CHAIN shows that a cursor was left open
         end = len(results) - reset.result_count
         if (
             end < 1
