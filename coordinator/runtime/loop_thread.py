@@ -282,14 +282,7 @@ async def run_in_thread[T](call: Callable[[], T], undo: Callable[[T], object] | 
         with suppress(RuntimeError):  # the loop is closed
             loop.call_soon_threadsafe(wake)
 
-    def run_and_notify() -> None:
-        run()
-        notify()
-
-    if is_gevent_active():  # greenlets are cheap, and an idle one would wake up in a forked child
-        threading.Thread(target=run_and_notify, name=_THREAD_NAME, daemon=True).start()
-    else:
-        _submit(_idle.setdefault(loop, {}).setdefault(os.getpid(), []), (run, notify))
+    start_in_thread(run, notify)
     try:
         await finished
     except asyncio.CancelledError:
@@ -297,6 +290,20 @@ async def run_in_thread[T](call: Callable[[], T], undo: Callable[[T], object] | 
             result.add_done_callback(lambda _: result.exception() or undo(result.result()))
         raise
     return result.result()
+
+
+def start_in_thread(run: Callable[[], None], notify: Callable[[], None]) -> None:
+    """Start a call in a thread of `run_in_thread`, followed by `notify`. Neither may raise."""
+
+    def run_and_notify() -> None:
+        run()
+        notify()
+
+    if is_gevent_active():  # greenlets are cheap, and an idle one would wake up in a forked child
+        threading.Thread(target=run_and_notify, name=_THREAD_NAME, daemon=True).start()
+    else:
+        loop = asyncio.get_running_loop()
+        _submit(_idle.setdefault(loop, {}).setdefault(os.getpid(), []), (run, notify))
 
 
 def _submit(idle: list[_Worker], job: _Job) -> None:
