@@ -44,7 +44,7 @@ class Driver(ABC):
     restart_sql = "COMMIT AND CHAIN"
     """After `begin`, SQL that replaces its transaction by one that has its owner's modes."""
     merges_messages = False
-    """True if `end` sends nothing on an idle connection, and `execute` returns a script's COPY."""
+    """True if the driver sends neither BEGIN nor ROLLBACK for a branch that ends normally."""
 
     def __init__(self, raw: Any) -> None:
         self.raw = raw
@@ -123,8 +123,9 @@ class Driver(ABC):
     async def execute(self, statement: str, seconds: float, *, rows: bool) -> PostgresReply:
         """Send a message and return its reply, also for errors and lost connections.
 
-        With `rows` the message must be one SELECT, or see `merges_messages`; values are returned as
-        text. The caller enforces the limit of `seconds`, which only overrides the driver's timeout.
+        With `rows` the message must be one SELECT, or be from `DriverSession.prepare_writer`.
+        Values are returned as text. The caller enforces the limit of `seconds`, which only
+        overrides the driver's timeout.
         """
 
     @abstractmethod

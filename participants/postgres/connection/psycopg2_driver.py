@@ -14,7 +14,7 @@ import weakref
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import lru_cache, partial
-from typing import Any
+from typing import Any, NoReturn
 
 import psycopg2
 import psycopg2.extras  # so that its cursor classes exist before the first `watch`
@@ -51,8 +51,8 @@ REPLICATION_WARNING = re.compile(
     re.IGNORECASE,
 )
 
-_watchers: dict[int, tuple[Callable[[], bool], StatementReporter]] = {}
-"""The arguments of `watch`, by the id of the connection."""
+_watchers: dict[int, tuple[Psycopg2Driver, Callable[[], bool], StatementReporter]] = {}
+"""The driver and the arguments of its `watch`, by the id of the connection."""
 _reporting: set[int] = set()
 """The ids of the cursors whose running statement a subclass's method is going to report."""
 _STATEMENT_METHODS = {
@@ -149,13 +149,21 @@ class Psycopg2Driver(Driver):
             if _HAS_HOOKS not in vars(cls) and not cls.__flags__ & _IS_IMMUTABLE:
                 _hook_cursor_class(cls)
         self._own_factory = self.raw.cursor_factory
-        _watchers[id(self.raw)] = is_wanted, report
+        _watchers[id(self.raw)] = self, is_wanted, report
         factory = self._own_factory or extensions.cursor
         if hasattr(self.raw, "__dict__"):  # only a subclass allows this
             self.raw.reset = reject_reset
             factory = self._own_factory or type(self.raw.cursor())  # it may have its own default
         if isinstance(factory, type):
             self.raw.cursor_factory = _derive_watched_cursor(factory)
+
+    def send_watched(
+        self, cursor: Any, send: Callable[[], Any], find_text: Callable[[], str]
+    ) -> Any:
+        """Call `send`, the method by which the owner's cursor sends a statement."""
+        if self.was_reset:
+            reject_mode_change()
+        return send()
 
     def stop_watching(self) -> None:
         is_watching = _watchers.pop(id(self.raw), None) is not None
@@ -176,25 +184,30 @@ class Psycopg2Driver(Driver):
         await run_in_thread(end)
 
     async def run(self, statement: str, parameters: Sequence[Parameter] = ()) -> int:
-        def run() -> int:
-            with extensions.cursor(self.raw) as cursor:
-                cursor.execute(inline_parameters(statement, parameters))  # psycopg2 cannot bind
-                return cursor.rowcount
+        text = inline_parameters(statement, parameters)  # psycopg2 cannot bind
+        return await run_in_thread(partial(self.run_blocking, text))
 
-        return await run_in_thread(run)
+    def run_blocking(self, statement: str) -> int:
+        """Like `run`, in the calling thread."""
+        with extensions.cursor(self.raw) as cursor:
+            self._send_own(cursor, statement)
+            return cursor.rowcount
+
+    def _send_own(self, cursor: Any, statement: str) -> None:
+        cursor.execute(statement)
 
     async def execute(self, statement: str, seconds: float, *, rows: bool) -> PostgresReply:
-        return await run_in_thread(partial(self._execute, statement, rows))
+        return await run_in_thread(partial(self._execute, statement))
 
-    def _execute(self, statement: str, wants_rows: bool) -> PostgresReply:
+    def _execute(self, statement: str) -> PostgresReply:
         try:
             with (
                 collect_replication_warnings(self.raw) as warnings,
                 extensions.cursor(self.raw) as cursor,  # not the user's cursor_factory
             ):
-                cursor.execute(statement)
+                self._send_own(cursor, statement)
                 tag = cursor.statusmessage or ""
-                rows = cursor.fetchall() if wants_rows else ()
+                rows = () if cursor.description is None else cursor.fetchall()
         except psycopg2.Error as error:
             return self._build_error_reply(error)
         texts = tuple(tuple(map(_to_text, row)) for row in rows)
@@ -222,6 +235,14 @@ class Psycopg2Driver(Driver):
 
     def close(self) -> None:
         self.raw.close()
+
+
+def reject_mode_change() -> NoReturn:
+    """Raise `TransactionError` for a change of modes that would remove a guard of the branch."""
+    raise usage_error(
+        "after reset() or set_session() in a global transaction, the statements of a psycopg2 "
+        f"connection would commit on their own: {RESET_FIX}"
+    )
 
 
 @lru_cache(maxsize=100)
@@ -261,31 +282,31 @@ def _watch_method(name: str, send: Callable[..., Any]) -> Callable[..., Any]:
 
     def method(cursor: Any, /, *args: Any, **options: Any) -> Any:
         watcher = _watchers.get(id(cursor.connection))
-        if watcher is not None and not cursor.connection.readonly:
-            raise usage_error(
-                "the psycopg2 connection was changed by reset() or set_session() in a global "
-                f"transaction, so this statement would commit on its own: {RESET_FIX}"
-            )
-        if watcher is None or not watcher[0]() or id(cursor) in _reporting:
+        if watcher is None:
             return send(cursor, *args, **options)
+        driver, is_wanted, report = watcher
+        call = partial(send, cursor, *args, **options)
+        find_text = partial(_find_text, fixed_text, cursor, args, options)
+        if not is_wanted() or id(cursor) in _reporting:
+            return driver.send_watched(cursor, call, find_text)
         _reporting.add(id(cursor))
         try:
-            result = send(cursor, *args, **options)
+            result = driver.send_watched(cursor, call, find_text)
         except psycopg2.Error as error:
             if not cursor.connection.closed:  # composing the text needs the connection
-                watcher[1](fixed_text or _find_text(cursor, args, options), error)
+                report(find_text(), error)
             raise
         finally:
             _reporting.discard(id(cursor))
-        watcher[1](fixed_text or _find_text(cursor, args, options), None)
+        report(find_text(), None)
         return result
 
     return method
 
 
-def _find_text(cursor: Any, args: Sequence[Any], options: dict[str, Any]) -> str:
-    """Return the statement among the arguments of a cursor's method."""
-    query = args[0] if args else options.get("query", options.get("sql"))
+def _find_text(fixed_text: str, cursor: Any, args: Sequence[Any], options: dict[str, Any]) -> str:
+    """Return `fixed_text`, or else the statement among the arguments of a cursor's method."""
+    query = fixed_text or (args[0] if args else options.get("query", options.get("sql")))
     if isinstance(query, sql.Composable):
         query = query.as_string(cursor)
     return query.decode("latin-1") if isinstance(query, bytes) else str(query)

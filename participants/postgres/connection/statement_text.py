@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 from psycopg import sql
 
-from ...sql_scanner import cache_by_text, split_statements
+from ...sql_scanner import cache_by_text, scan, split_statements
 
 # These search lowercase text, including its literals. A false match only causes a further check.
 _MAY_END = re.compile(r"[;/\n\r][ \t\f\v]*+(?:commit|end|prepare|rollback|abort)\b")
@@ -70,6 +70,11 @@ def may_control_transaction(text: str) -> bool:
     """Return False if neither `find_transaction_end` nor `may_set_modes` would find anything."""
     lowered = f";{text.lower()}"
     return bool(_MAY_END.search(lowered) or _mentions_modes(lowered))
+
+
+def takes_no_snapshot(text: str) -> bool:
+    """Return True for a single statement that may precede its transaction's snapshot."""
+    return scan(text, "postgresql").commands in (("set",), ("show",), ("lock",))
 
 
 def may_set_modes(query: object) -> bool:

@@ -423,7 +423,7 @@ class PostgresBranch:
     async def _prepare_driver_writer(
         self, session: AnySession, slots: PreparedSlots, location: LogLocation | None
     ) -> Vote | None:
-        """Like `prepare_nowait`, on asyncpg. Return None if the branch needs a separate check."""
+        """Like `prepare_nowait`, on other drivers. Return None if a separate check is needed."""
         info = session.server_info
         if (
             not isinstance(session, DriverSession)

@@ -31,7 +31,7 @@ from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
 from ..connection import capacity
 from ..connection.driver import ConnectionState
-from ..connection.driver_session import AnySession, CommitGuard, DriverSession
+from ..connection.driver_session import AnySession, DriverSession
 from ..connection.psycopg_compat import begin_statement
 from ..connection.reset import SessionResetPlan
 from ..connection.server_connection import RESPONSE_TIMEOUT, ServerConnection
@@ -50,7 +50,6 @@ IDLE_GRACE_SECONDS = 5.0
 ROLLBACK_TIMEOUT = 1.0
 
 _DEFAULT_OPTIONS = BeginOptions()
-_DEFAULT_BEGINS = ("BEGIN", "BEGIN ISOLATION LEVEL read committed")
 _LOST = "the connection to {} was lost"
 _SWALLOWED = "a statement on {} failed and the error was swallowed"
 _STILL_RUNNING = (
@@ -436,15 +435,15 @@ class DriverConnection:
     ) -> None:
         """Implement `PostgresBranch.begin_on_driver`; `lock` is the branch's."""
         session = self._session
+
+        def build(opening: str) -> bytes:
+            limit_ms = _idle_limit_ms(context.seconds_left)
+            return options.statement(opening, context.xid, session.server_info, limit_ms)
+
         async with lock:
             self._check_not_ended()
             self.session = session
-            limit_ms = _idle_limit_ms(context.seconds_left)
-            begin = session.acquire()
-            if session.guard is CommitGuard.INTERCEPTION and begin in _DEFAULT_BEGINS:
-                session.verified_log = log
-            text = options.statement(begin, context.xid, session.server_info, limit_ms)
-            reply = await session.execute(session.with_guard(text))
+            reply = await session.begin(build, log)
         if not reply.succeeded:
             reason = f"{self._name} did not begin: {reply}"
             session.found_dead = not reply.connected and not session.end_reason

@@ -195,7 +195,29 @@ def check_psycopg2_engine_sessions_contend_for_one_row():
             return xid
 
     with other.blocking:
-        assert len(set(concurrently(run, 4))) == 4
+        for _ in range(2):  # a connection's later branches begin in another way than its first
+            assert len(set(concurrently(run, 4))) == 4
+
+
+def check_greenlet_killed_on_a_reused_psycopg2_connection_leaks_nothing():
+    url = URL.replace("postgresql:", "postgresql+psycopg2:")
+    shop_engine = create_engine(url, pool_size=1, max_overflow=0)
+    shop = PostgreSQL("shop", shop_engine, auto_enlist="strict")
+    other = Coordinator("memory:", cluster="other", participants=[shop])
+
+    @other.transactional(timeout=60)
+    def lock_row():
+        with shop_engine.begin() as connection:
+            connection.execute(text("UPDATE account SET balance = balance WHERE id = 'a0'"))
+
+    with other.blocking:
+        switches = 0
+        lock_row()
+        while not interrupt_after(switches, lock_row):
+            switches += 1 + switches // 8
+            lock_row()
+            with shop_engine.connect() as connection:
+                assert connection.scalar(text("SHOW transaction_read_only")) == "off"
 
 
 def check_gevent_timeout_rolls_back():

@@ -37,7 +37,7 @@ ROUND_TRIPS = {
     "psycopg-sync-connection": 6,
     "asyncpg-async-session": 6,
     "asyncpg-async-connection": 11,
-    "psycopg2-sync-session": 13,
+    "psycopg2-sync-session": 6,
     "psycopg2-sync-connection": 11,
 }
 """With the log in a file. A log in one of the databases adds one."""
@@ -46,6 +46,7 @@ QUICK = {
     ("psycopg-async-enlisted_session", "database"),
     ("psycopg-sync-connection", "file"),
     ("asyncpg-async-session", "database"),
+    ("psycopg2-sync-session", "database"),
 }
 
 

@@ -31,6 +31,8 @@ async def bank(client, database, second_database):
         copy = bank.accounts._database._sqlalchemy.pool
         copy.engine.raw_connection = lambda: copy.get_pool().connect()
     async with bank.coordinator:
+        if (client.driver, client.shape) == ("psycopg2", "engine"):
+            await client.transfer(bank, give=False)  # its first branch is like those of other kinds
         yield bank
 
 
