@@ -226,6 +226,7 @@ class EngineDriver(Psycopg2Driver):
                 return send()
             hook(find_text)
             if cursor.name is not None:  # psycopg2 rejects it in autocommit mode
+                _set_autocommit(self.raw, False)  # `executemany` may be reading its parameters
                 return send()
             return self._send_without_begin(send)
 
@@ -253,6 +254,7 @@ class EngineDriver(Psycopg2Driver):
         """Make psycopg2 send its BEGIN, if it does not know of the open transaction."""
         with self._lock:
             if self._is_hidden:
+                _set_autocommit(self.raw, False)  # as in `send_watched`
                 with extensions.cursor(self.raw) as cursor:
                     cursor.execute("SHOW transaction_read_only")  # it takes no snapshot
 
@@ -364,6 +366,10 @@ class EngineConnection(extensions.connection):
     def set_client_encoding(self, encoding: str, /) -> None:
         self._track()
         super().set_client_encoding(encoding)
+
+    def lobject(self, *args: Any, **options: Any) -> Any:
+        self._track()
+        return super().lobject(*args, **options)
 
     def tpc_begin(self, xid: Any, /) -> None:
         self._track()

@@ -166,6 +166,14 @@ def copy(app):
     assert "alice" in output.getvalue()
 
 
+def use_in_parameters(use):
+    def generate(app):
+        use(app)
+        yield (1,)
+
+    return lambda app: app.raw.cursor().executemany("SELECT %s", generate(app))
+
+
 def read_mode_during_statement(app):
     modes = []
     output = SimpleNamespace(write=lambda _: modes.append(app.raw.autocommit))
@@ -200,6 +208,8 @@ USES = {
     "yield-per": stream,
     "savepoint": undo_savepoint,
     "large-object": write_large_object,
+    "named-cursor-in-parameters": use_in_parameters(read_named_cursor),
+    "large-object-in-parameters": use_in_parameters(write_large_object),
     "copy": copy,
     "modes": read_mode_during_statement,
     "type-registration": lambda app: register_composite("account", app.raw),
