@@ -9,7 +9,8 @@ Until then, its `commit()` and `rollback()` would do nothing. They cannot be rep
 class, so the engine connects with a subclass. Other connections use `Psycopg2Driver`.
 
 The message that begins the branch sets up both guards of `driver_session`. The guard cursor takes
-the snapshot, so the branch begins again without it if the snapshot must be later.
+the snapshot, so the branch begins again without it if the snapshot must be later. It is then
+declared before the first watched statement that needs no such delay, or before `commit()`.
 
 The message that ends the branch must leave the session read-only: a statement of another thread may
 be waiting for the connection, and would follow in autocommit mode. A further message resets that
@@ -37,6 +38,7 @@ from ...orm.sqlalchemy.sqlalchemy_compat import wrap_dialect_method
 from ...sql_scanner import find_command
 from ..connection.driver import ConnectionState, reject_reset
 from ..connection.driver_session import (
+    DECLARE_GUARD,
     RESTORE_TIMEOUT,
     SAVE_AND_SET_READ_ONLY,
     WRITER_SOURCE,
@@ -46,7 +48,11 @@ from ..connection.driver_session import (
 )
 from ..connection.psycopg2_driver import Psycopg2Driver, reject_mode_change
 from ..connection.server_connection import RESPONSE_TIMEOUT
-from ..connection.statement_text import may_control_transaction, takes_no_snapshot
+from ..connection.statement_text import (
+    find_transaction_end,
+    may_control_transaction,
+    takes_no_snapshot,
+)
 from ..sql import statements
 from ..sql.responses import PREPARED_TAG, PostgresReply
 
@@ -55,6 +61,7 @@ _REPLY = "syncpoint.reply"
 _OPEN = f"BEGIN; {SAVE_AND_SET_READ_ONLY.format(saved=_REPLY)}"
 _READ_MODES = f"; SELECT current_setting('transaction_isolation'), current_setting('{_REPLY}')"
 _REOPEN = "ROLLBACK AND CHAIN"
+_OPENING_COMMANDS = ("set", "reset", "show", "lock", "begin", "start")
 _BASE: Any = extensions.connection
 _get_status = _BASE.status.__get__
 _get_autocommit = _BASE.autocommit.__get__
@@ -106,11 +113,29 @@ class EngineSession(DriverSession):
         """Prepare for a statement of the owner, which `statement` has if it is from SQLAlchemy."""
         if not self.statement or may_control_transaction(self.statement):
             self.verified_log = None
-        if not self.driver.is_unused or self._build_begin is None:
+        driver = self.driver
+        is_unused = driver.is_unused and not driver.is_tracked
+        if (self.guard and not is_unused) or self.end_reason or self._build_begin is None:
             return
-        if takes_no_snapshot(self.statement or find_command(find_text(), "postgresql")):
+        if driver.raw.info.transaction_status != extensions.TRANSACTION_STATUS_INTRANS:
+            return
+        if not self._may_precede_guard(find_text):
+            if not self.guard:
+                self.guard = CommitGuard.CURSOR
+                driver.run_blocking(DECLARE_GUARD)
+        elif is_unused:
             self.guard = CommitGuard.NONE
-            self.driver.run_blocking(self._build_begin(_REOPEN).decode())
+            driver.run_blocking(self._build_begin(_REOPEN).decode())
+
+    def _may_precede_guard(self, find_text: Callable[[], str]) -> bool:
+        """Return True if the text may have to run before the snapshot, and cannot commit."""
+        if self.statement:
+            return takes_no_snapshot(self.statement)
+        text = find_text()
+        if find_command(text, "postgresql") not in _OPENING_COMMANDS:
+            return False
+        is_standard = self.driver.get_parameter("standard_conforming_strings") != "off"
+        return not find_transaction_end(text, standard_strings=is_standard)
 
     async def _check_and_prepare(
         self, columns: str, statement: bytes, seconds: float
@@ -222,9 +247,9 @@ class EngineDriver(Psycopg2Driver):
         if (hook := self._hook) is None:
             return super().send_watched(cursor, send, find_text)
         with self._lock:
+            hook(find_text)
             if not self._is_hidden:
                 return send()
-            hook(find_text)
             if cursor.name is not None:  # psycopg2 rejects it in autocommit mode
                 _set_autocommit(self.raw, False)  # `executemany` may be reading its parameters
                 return send()
@@ -265,6 +290,8 @@ class EngineDriver(Psycopg2Driver):
         """
         with self._lock:
             try:
+                if statement == "COMMIT" and (hook := self._hook) is not None:
+                    hook(lambda: statement)
                 if self._is_hidden:
                     self.run_blocking(statement)
                 else:

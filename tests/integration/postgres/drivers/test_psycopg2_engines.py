@@ -32,6 +32,7 @@ pytestmark = pytest.mark.usefixtures("no_slow_transactions")
 
 NO_COMMIT = "COMMIT in a global transaction is not possible"
 NO_RESET = r"reset\(\) after the transaction"
+SET_LOCAL = "SET LOCAL work_mem = '9MB'"
 READ_DEFAULT = (
     "SELECT setting, source FROM pg_settings WHERE name = 'default_transaction_read_only'"
 )
@@ -313,13 +314,42 @@ def test_first_statement_can_set_the_isolation_level(app, send):
 
 def test_script_that_begins_with_set_cannot_commit(app):
     with pytest.raises(exc.ProgrammingError, match=NO_COMMIT):
-        app.transfer(f"SET LOCAL work_mem = '9MB'; {TAKE}; COMMIT")
+        app.transfer(f"{SET_LOCAL}; {TAKE}; COMMIT")
     app.assert_clean(moved=0)
+
+
+COMMITS_AFTER_SET = {
+    "method": [SET_LOCAL, sql(TAKE), call("commit")],
+    "text": [sql(SET_LOCAL), sql(f"{TAKE}; COMMIT")],
+    "script": [sql(f"{SET_LOCAL}; {TAKE}; COMMIT")],
+    "script-and-method": [sql(f"{SET_LOCAL}; {TAKE}"), call("commit")],
+    "plain-cursor-and-method": [SET_LOCAL, unwatched(TAKE), call("commit")],
+    "plain-cursor-and-text": [SET_LOCAL, unwatched(TAKE), sql("COMMIT")],
+}
+
+
+@pytest.mark.parametrize("steps", COMMITS_AFTER_SET)
+def test_driver_cannot_commit_a_branch_that_began_with_set(app, steps):
+    with pytest.raises(errors.UndefinedObject, match=NO_COMMIT):
+        app.transfer(*COMMITS_AFTER_SET[steps])
+    app.assert_clean(moved=0)
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        "BEGIN ISOLATION LEVEL SERIALIZABLE",
+        "RESET work_mem; SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; SELECT",
+    ],
+)
+def test_script_of_a_cursor_can_set_the_isolation_level(app, script):
+    app.transfer(sql(script), expect("transaction_isolation", "serializable"), TAKE)
+    app.assert_clean(moved=1)
 
 
 @pytest.mark.parametrize("send", [str, sql, unwatched], ids=["session", "cursor", "plain-cursor"])
 def test_set_after_a_write_keeps_the_write(app, send):
-    app.transfer(send(TAKE), "SET LOCAL work_mem = '9MB'")
+    app.transfer(send(TAKE), SET_LOCAL)
     app.assert_clean(moved=1)
 
 
