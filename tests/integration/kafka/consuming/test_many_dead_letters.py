@@ -152,7 +152,7 @@ def test_retry_of_all_leaves_out_the_superseded_and_is_audited(browser, running,
         expect(page.locator("#retries")).to_contain_text("retry waiting")
         run_in_thread(perform_retries(orders))
         assert orders.query("SELECT id FROM syncpoint_dead_letter ORDER BY id") == [(1,), (34,)]
-        assert not orders.query(f"SELECT FROM {REQUEST_TABLE} WHERE letter_id = 34")
+        assert not orders.query(f"SELECT 1 FROM {REQUEST_TABLE} WHERE letter_id = 34")
 
         page.goto("/audit")
         page.locator("summary", has_text="affected").click()
