@@ -411,6 +411,22 @@ async def run_concurrently(*coroutines: Coroutine[Any, Any, None]) -> None:
         raise
 
 
+async def run_together(*coroutines: Awaitable[object]) -> list[Any]:
+    """Run coroutines as a `TaskGroup` does, but raise the first exception unchanged."""
+    tasks = [asyncio.ensure_future(coroutine) for coroutine in coroutines]
+    running = set(tasks)
+    try:
+        while running:
+            done, running = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
+            for task in done:
+                task.result()
+        return [task.result() for task in tasks]
+    finally:
+        for task in running:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
 async def run_background_job(
     name: str,
     run_round: Callable[[], Awaitable[object]],

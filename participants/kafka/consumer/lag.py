@@ -15,13 +15,12 @@ import msgspec
 from aiokafka import TopicPartition
 
 from syncpoint.coordinator.errors import TransactionError, one_line
-from syncpoint.coordinator.runtime.scheduling import now_ms
+from syncpoint.coordinator.runtime.scheduling import now_ms, run_together
 
 from ..client import requests, schemas
 from ..client.cluster import KafkaCluster
 from ..client.failures import required_acl
 from ..client.requests import KafkaErrorCode, KafkaRequest, format_error_code
-from .scheduling import run_together
 
 PARTITION_BYTES = 2**14, 2**17, 2**20, 2**22
 """The limit of each fetch from a partition, until one of them finds a record."""

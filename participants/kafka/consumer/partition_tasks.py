@@ -13,8 +13,9 @@ from typing import NoReturn
 
 from aiokafka import TopicPartition
 
+from syncpoint.coordinator.runtime.scheduling import run_together
+
 from .partitions import PartitionConsumer
-from .scheduling import run_together
 
 CHECK_INTERVAL = 2.0
 """Seconds between the checks for hung handlers."""

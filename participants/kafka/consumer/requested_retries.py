@@ -32,7 +32,7 @@ from syncpoint.coordinator.errors import (
 )
 from syncpoint.coordinator.runtime.log_setup import emit, retry_level
 from syncpoint.coordinator.runtime.retry import exponential_delay
-from syncpoint.coordinator.runtime.scheduling import run_background_job
+from syncpoint.coordinator.runtime.scheduling import run_background_job, run_together
 from syncpoint.coordinator.runtime.slot_waits import SlotWaitMeter, slot_wait_meter
 from syncpoint.coordinator.transaction.retries import backoff_delay
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
@@ -44,7 +44,7 @@ from .partitions import HUNG_CHECKS, INITIAL_RECORD_BACKOFF, MAX_RECORD_BACKOFF,
 from .positions import PartitionAssignment
 from .retry_guard import DeadLetterSuperseded, RetryGuard
 from .retry_requests import RequestScope, WaitingRequest
-from .scheduling import TURN_SECONDS, run_together
+from .scheduling import TURN_SECONDS
 
 logger = logging.getLogger("syncpoint.consumer")
 

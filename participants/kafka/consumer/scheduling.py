@@ -8,9 +8,8 @@ has failed lets the others catch up before it retries.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import Any
 
 STALL_SECONDS = 1.0
 """Time after its handler has returned for which a transaction keeps other topics waiting."""
@@ -90,19 +89,3 @@ class HandlerSlots:
         self._drained = self._drained or asyncio.Event()
         if self._running:
             await self._drained.wait()
-
-
-async def run_together(*coroutines: Awaitable[object]) -> list[Any]:
-    """Run coroutines as a `TaskGroup` does, but raise the first exception unchanged."""
-    tasks = [asyncio.ensure_future(coroutine) for coroutine in coroutines]
-    running = set(tasks)
-    try:
-        while running:
-            done, running = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
-            for task in done:
-                task.result()
-        return [task.result() for task in tasks]
-    finally:
-        for task in running:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)

@@ -23,12 +23,12 @@ from syncpoint.coordinator.engine.statistics.consumers import (
 )
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.runtime.payloads import Payloads
+from syncpoint.coordinator.runtime.scheduling import run_together
 
 from ..client.cluster import KafkaCluster
 from ..participant import Kafka
 from .lag import PartitionLag, measure_lag
 from .masking import mask_stored_error
-from .scheduling import run_together
 from .stored_errors import NO_CODEC, decode_error
 
 KAFKA_TIMEOUT = 7.0
