@@ -69,8 +69,9 @@ RoundInterval = Annotated[
     float | None,
     typer.Option(
         metavar="SECONDS",
-        help="The average time between a relay's rounds that are not full. By default 0.15, or 1 "
-        "where each round takes a new transactional id, as on Kafka 3.",
+        help="The average time between a relay's rounds that are not full. By default it follows "
+        "their CPU time, up to 0.15. It is 1 where each round takes a new transactional id, as on "
+        "Kafka 3.",
     ),
 ]
 

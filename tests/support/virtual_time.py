@@ -44,6 +44,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     def __init__(self) -> None:
         self.now = 1000.0
+        self.idle_seconds = 0.0
         super().__init__(_TimeSkippingSelector(self))
 
     def time(self) -> float:
@@ -71,7 +72,9 @@ class _TimeSkippingSelector(selectors.SelectSelector):
             return events
         if timeout is None:
             raise AssertionError("deadlock: every task is waiting and no timer is set")
+        before = self._loop.now
         self._loop.skip(timeout)
+        self._loop.idle_seconds += self._loop.now - before
         return []
 
 
@@ -165,6 +168,11 @@ class _TimeModule:
 
     def time(self) -> float:
         return time.time() if self._loop.is_closed() else self._epoch + self._loop.now
+
+    def thread_time(self) -> float:
+        """Return the time that the loop has not spent waiting: that of `advance_clock`."""
+        loop = self._loop
+        return time.thread_time() if loop.is_closed() else loop.now - loop.idle_seconds
 
     def time_ns(self) -> int:
         return int(self.time() * 1e9)

@@ -22,10 +22,22 @@ class RoundCommitter:
     def __init__(
         self, coordinator: Coordinator, outbox: Outbox, direct: DirectPublisher, standby: Standby
     ) -> None:
+        self._coordinator = coordinator
         self._outbox = outbox
         self._batches = BatchPublisher(coordinator, outbox)
         self._direct = direct
         self._standby = standby
+
+    @property
+    def fills_log(self) -> bool:
+        """True if each round leaves a key in a replicated log, whose space may be scarce."""
+        log = self._coordinator._require_engine().log
+        return self._is_keyed and log.location is not None and log.home is None
+
+    @property
+    def _is_keyed(self) -> bool:
+        database = self._outbox.database
+        return isinstance(database, OptionalPrepare) and not database.can_prepare
 
     async def find_unfinished(self, connection: Any, send: SendRows) -> RelayRound | None:
         """Return the round that has an intent, whichever relay began it."""
@@ -41,8 +53,7 @@ class RoundCommitter:
 
     async def begin(self, connection: Any, rows: Sequence[OutboxRow], send: SendRows) -> RelayRound:
         """Begin a round for these rows. No other round may be unfinished."""
-        database = self._outbox.database
-        if isinstance(database, OptionalPrepare) and not database.can_prepare:
+        if self._is_keyed:
             batch = await self._batches.create(connection, rows)
             return RelayRound(rows, partial(self._finish_keyed, batch, send))
         parameters = {"participant": self._outbox.name, "ids": [row.id for row in rows]}

@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NoReturn
@@ -115,9 +116,9 @@ class Relay:
         progress: Called after each transaction with the number of records it published.
         round_interval: The average seconds between the rounds of `run` that are not full. Rows
             collect meanwhile, but a full round and the first rounds after an idle time do not wait.
-            The default is 0.15, or 1 where the brokers keep a new transactional id for each round,
-            as on Kafka 3. Direct rounds have a shorter default. With 0, steady traffic has the
-            lowest latency, and costs the most CPU.
+            By default it follows the CPU time of the rounds, up to 0.15. It is 1 where the brokers
+            keep a new transactional id for each round, as on Kafka 3. With 0, steady traffic has
+            the lowest latency, and costs the most CPU.
 
     Raises:
         ConfigurationError: An argument is invalid, or the participant is in another mode.
@@ -185,6 +186,10 @@ class Relay:
         """The reason, by row id, for each row that has failed or waits for a transaction."""
         waiting = {wait.row.id: wait.reason for wait in self._waits.topics.values()}
         return waiting | {blocked.id: blocked.reason for blocked in self._blocked.values()}
+
+    @property
+    def _round_timeout(self) -> float:
+        return self._coordinator._require_engine().settings.timeout
 
     async def run(self) -> NoReturn:
         """Publish until cancelled. A round whose commit has started still finishes.
@@ -256,6 +261,13 @@ class Relay:
     async def _poll(self, is_woken: bool) -> int:
         """Publish the rows that are due, and return their number."""
         self._is_woken = is_woken
+        cpu_before = time.thread_time()
+        published = await self._publish_due()
+        if published:
+            self._pace.note_cost(time.thread_time() - cpu_before)
+        return published
+
+    async def _publish_due(self) -> int:
         now = asyncio.get_running_loop().time()
         if (target := self._get_direct_target(now)) is not None:
             published = await self._poll_directly(target)
@@ -263,8 +275,8 @@ class Relay:
                 return published
         else:
             # Under steady traffic the probe is needed, to notice another relay.
-            is_due = self._direct.has_published_rows or (is_woken and self._pace.is_idle(now))
-            if not is_due and not await self._needs_round():
+            is_lone_commit = self._is_woken and self._pace.is_idle(now)
+            if not (self._direct.has_published_rows or is_lone_commit or await self._needs_round()):
                 return 0
         self._direct_row_count = 0
         return await self.once()
@@ -286,7 +298,7 @@ class Relay:
         """Note the first row that is ready, and return True if it is left to another relay."""
         now = asyncio.get_running_loop().time()
         self._standby.observe(first_id, now, self.held)
-        interval = self._pace.interval if may_collect else 0
+        interval = self._pace.max_interval if may_collect else 0
         return self._polling_task is asyncio.current_task() and self._standby.defers(now, interval)
 
     async def _publish_pending(self) -> int:
@@ -316,19 +328,19 @@ class Relay:
             published += len(rows)
             rows_max = self._next_limit(rows_max, len(rows), clock() - started_at)
             self._note_published(rows)
-            if self._is_paced() and self._is_caught_up and self._pace.interval:
+            if self._is_paced() and self._is_caught_up and self._pace.max_interval:
                 return published
 
     def _next_limit(self, limit: int, published: int, seconds: float) -> int:
         """Return the next round's limit on rows, given the last round's limit and result."""
-        has_time = seconds < self._coordinator._require_engine().settings.timeout / 4
+        has_time = seconds < self._round_timeout / 4
         may_grow = isinstance(self._max_rows, DefaultLimit) and has_time
         grown = min(2 * published, MAX_BACKLOG_ROWS) if may_grow else 0
         return max(min(2 * limit, self._max_rows), grown)
 
     async def _publish_with_retry(self, rows_max: int) -> Sequence[OutboxRow]:
         """Repeat a round that an unanswered request aborts, for as long as one round may take."""
-        retry = RequestRetryBudget(self._coordinator._require_engine().settings.timeout)
+        retry = RequestRetryBudget(self._round_timeout)
         while True:
             try:
                 with running_as(f"relay {self._outbox.name}"):
@@ -406,7 +418,7 @@ class Relay:
         return self._probe.get_target() if is_usual else None
 
     async def _poll_directly(self, target: ProbeTarget) -> int | None:
-        """Like `_poll`, but return None if an ordinary round is needed."""
+        """Like `_publish_due`, but return None if an ordinary round is needed."""
         now = asyncio.get_running_loop().time()
         if self._pace.seconds_to_wait(now):
             return 0
@@ -462,7 +474,9 @@ class Relay:
             return False
         manager = await self._kafka._connected_manager()
         reuses_ids = await manager.id_pool.is_available()
-        return not self._pace.try_start(asyncio.get_running_loop().time(), reuses_ids=reuses_ids)
+        now = asyncio.get_running_loop().time()
+        fills_log = self._committer.fills_log
+        return not self._pace.try_start(now, reuses_ids=reuses_ids, fills_log=fills_log)
 
     async def _fetch_next(self, connection: Any, rows_max: int) -> list[OutboxRow]:
         """Return the first unblocked rows, or else an earlier blocked row that is due, alone."""

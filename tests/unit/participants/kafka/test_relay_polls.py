@@ -11,19 +11,25 @@ import pytest
 from syncpoint import ConfigurationError, Coordinator
 from syncpoint.coordinator.engine.wakeups import Wakeups
 from syncpoint.kafka import Kafka, Relay, run_consumers
-from syncpoint.participants.kafka.relay.pace import RoundPace
+from syncpoint.participants.kafka.relay.pace import CPU_SHARE, DIRECT_CPU_SHARE, RoundPace
 from syncpoint.participants.kafka.relay.standby import Standby
 from syncpoint.postgres import PostgreSQL
 from tests.support.closed_port import CLOSED_ADDRESS
-from tests.support.virtual_time import virtual_clock
+from tests.support.virtual_time import advance_clock, virtual_clock
+
+
+def create_unconnected_relay(monkeypatch, **options):
+    ledger = PostgreSQL("ledger", f"postgresql://{CLOSED_ADDRESS}/ledger")
+    events = Kafka("events", CLOSED_ADDRESS, mode="outbox", outbox=ledger)
+    coordinator = Coordinator("memory:", cluster="shop", participants=[ledger, events])
+    engine = SimpleNamespace(wakeups=Wakeups(None, asyncio.create_task))
+    monkeypatch.setattr(coordinator, "_require_engine", lambda: engine)
+    return Relay(coordinator, events, **options)
 
 
 @virtual_clock
 async def test_relay_polls_frequently_after_a_row_but_not_after_an_idle_minute(monkeypatch):
-    ledger = PostgreSQL("ledger", f"postgresql://{CLOSED_ADDRESS}/ledger")
-    events = Kafka("events", CLOSED_ADDRESS, mode="outbox", outbox=ledger)
-    coordinator = Coordinator("memory:", cluster="shop", participants=[ledger, events])
-    relay = Relay(coordinator, events)
+    relay = create_unconnected_relay(monkeypatch)
     clock = asyncio.get_running_loop().time
     began = clock()
     polls = []
@@ -32,8 +38,6 @@ async def test_relay_polls_frequently_after_a_row_but_not_after_an_idle_minute(m
         polls.append(clock() - began)
         return len(polls) == 1
 
-    engine = SimpleNamespace(wakeups=Wakeups(None, asyncio.create_task))
-    monkeypatch.setattr(coordinator, "_require_engine", lambda: engine)
     monkeypatch.setattr(relay, "once", publish_only_one_row)
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(relay.run(), 70)
@@ -50,6 +54,39 @@ def test_pace_limits_rounds_of_a_busy_minute_but_not_sparse_ones(interval, reuse
     pace = RoundPace(interval)
     assert sum(pace.try_start(poll / 10, reuses_ids=reuses_ids) for poll in range(600)) == rounds
     assert all(pace.try_start(now, reuses_ids=reuses_ids) for now in (80, 80.1, 90, 100))
+
+
+@pytest.mark.parametrize(
+    ("interval", "kind", "cost", "expected"),
+    [
+        (None, {}, 0.02, 0.02 / CPU_SHARE),
+        (None, {}, 0.1, 0.15),
+        (None, {"is_direct": True}, 0.005, 0.005 / DIRECT_CPU_SHARE),
+        (None, {"is_direct": True}, 0.02, 0.065),
+        (None, {"reuses_ids": False}, 0.01, 1),
+        (None, {"fills_log": True}, 0.01, 0.15),
+        (0.12, {}, 0.01, 0.12),
+    ],
+    ids=["cheap", "costly", "cheap direct", "costly direct", "new ids", "keys", "own interval"],
+)
+@virtual_clock
+async def test_relay_spaces_rounds_by_their_cpu_time(monkeypatch, interval, kind, cost, expected):
+    relay = create_unconnected_relay(monkeypatch, round_interval=interval)
+    clock = asyncio.get_running_loop().time
+    rounds = []
+
+    async def publish_if_due():
+        if not relay._pace.try_start(clock(), **{"reuses_ids": True} | kind):
+            return 0
+        rounds.append(clock())
+        advance_clock(cost)
+        await asyncio.sleep(0.005)  # the servers' time, which does not count
+        return 1
+
+    monkeypatch.setattr(relay, "once", publish_if_due)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(relay.run(), 30)
+    assert (rounds[-1] - rounds[-11]) / 10 == pytest.approx(expected, rel=0.05)
 
 
 @pytest.mark.parametrize(("interval", "takeover"), [(0, 1.25), (0.15, 1.25), (1, 2.25)])
