@@ -32,7 +32,7 @@ from syncpoint.coordinator.errors import (
 )
 from syncpoint.coordinator.runtime.log_setup import describe_error_type, emit, retry_level
 from syncpoint.coordinator.runtime.retry import exponential_delay
-from syncpoint.coordinator.runtime.scheduling import bind_clock
+from syncpoint.coordinator.runtime.scheduling import bind_clock, run_together
 from syncpoint.coordinator.runtime.workloads import running_as
 from syncpoint.coordinator.stores.postgresql.planner import PLANNER_SETTINGS
 from syncpoint.coordinator.transaction.context import require_running
@@ -440,9 +440,11 @@ class Relay:
         """Return the rows as an ordinary round would send them, or None if it would omit any."""
         with suppress(_RowRejected):
             _reject_malformed(rows)
-            health = await self._inspect(rows)
+            health, are_visible = await run_together(
+                self._inspect(rows), self._waits.are_visible(rows)
+            )
             share_brokers = len({topic.sole_replicas for topic in health.values()}) == 1
-            if share_brokers and await self._waits.are_visible(rows):
+            if share_brokers and are_visible:
                 return [self._route(row, health[row.topic]) for row in rows]
         return None
 
