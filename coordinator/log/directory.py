@@ -15,7 +15,6 @@ A log may predate its directory. A resource that was registered then has the nam
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections.abc import Collection, Iterable
 from itertools import count
@@ -142,11 +141,10 @@ async def read_directory(log: Log) -> dict[str, DirectoryEntry]:
 async def read_identities(log: Log) -> set[str]:
     """Return the resources in which a commit so far can have a branch. Raises `LogUnavailable`.
 
-    Only the directory has the replaced resources, and it lacks those that predate it.
+    It omits a resource that no process has opened since the log got its directory.
     """
-    directory, registered = await asyncio.gather(read_directory(log), log.resources())
-    listed = {each.identity for entry in directory.values() for each in entry.resources}
-    return listed | {each.identity for each in registered}
+    directory = await read_directory(log)
+    return {each.identity for entry in directory.values() for each in entry.resources}
 
 
 def get_participant_name(key: str) -> str:
