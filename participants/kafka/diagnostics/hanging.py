@@ -118,7 +118,7 @@ def infer_verdict(name: str, state: str, timeout_ms: int, epoch_delta: int) -> V
     """Return a transaction's outcome, if the state of its id `epoch_delta` epochs later shows it.
 
     A pooled id shows it for one epoch only: a takeover leaves CompleteAbort even after a commit.
-    A direct round's id is used again only after a commit, and an abort bumps it twice at most.
+    A direct round's id is not used again after an abort of records, which bumps it twice at most.
     """
     is_direct = name.rpartition(":")[2].startswith(DIRECT_ID_PREFIX)
     most_after_abort = 2 if state in ("PrepareAbort", "CompleteAbort") else 1

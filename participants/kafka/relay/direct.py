@@ -309,6 +309,8 @@ class DirectRequests:
                 return await self._write(intent.producer, progress)
             case Step.COMMIT:
                 await self._commit(intent.producer, progress)
+            case Step.SKIP_EPOCH:
+                return await self._skip_epoch(intent.producer, progress)
             case Step.CONFIRM_INTENT:
                 exists = await self.intents.confirm(intent.producer.encode())
                 return Reply.DONE if exists else Reply.REFUSED
@@ -355,7 +357,7 @@ class DirectRequests:
     async def _write(self, identity: RoundProducer, progress: RoundProgress) -> Reply:
         rows = await self._prepare(progress.rows)
         if rows is None:
-            return Reply.FAILED
+            return Reply.REFUSED
         producer = self._open_producer(await self._connect_manager(), identity)
         try:
             for row in rows:
@@ -395,6 +397,15 @@ class DirectRequests:
         code = await self._end_transaction(producer, progress, commit=True)
         raise_for_code(code, f"{self._outbox.name}: EndTxn of {producer.transactional_id}")
         progress.is_committed = True
+
+    async def _skip_epoch(self, producer: RoundProducer, progress: RoundProgress) -> Reply:
+        """Give up soon and without an error, since the rows wait and a failure only costs an id."""
+        with suppress(TransactionError, TimeoutError):
+            async with asyncio.timeout(WRITE_SECONDS):
+                code = await self._end_transaction(producer, progress, commit=False)
+            if code == KafkaErrorCode.NONE:
+                return Reply.DONE
+        return Reply.FAILED
 
     async def _describe(self, producer: RoundProducer, progress: RoundProgress) -> IntentStatus:
         cluster = await self._connect_cluster()

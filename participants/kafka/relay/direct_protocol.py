@@ -10,7 +10,8 @@ show that the commit came first. Four rules keep their answer valid:
 1. A transaction begins or is aborted only after its intent is durable. An intent that is merely
    visible may be missing from a synchronous standby, which then still has the id's previous one.
 2. A participant has at most one intent, and no relay reads rows while it exists.
-3. A transactional id is used again only after a commit, and after its intent has been deleted.
+3. A transactional id is used again only after a commit or an abort without records, and after its
+   intent has been deleted. Both bump the epoch, so no two intents have the same key.
 4. A claim is sent once. If it fails, its producer is never used, since it may still take effect.
 
 Nothing depends on a clock. This module does no I/O: `direct` performs each `Step`, and passes the
@@ -80,6 +81,8 @@ class Step(Enum):
     WRITE = auto()
     """Send the records, and wait for their acknowledgment."""
     COMMIT = auto()
+    SKIP_EPOCH = auto()
+    """Abort a transaction that has not begun, so that its id can serve another round."""
     CONFIRM_INTENT = auto()
     """Wait until the synchronous standbys have an intent that was found in the table."""
     DESCRIBE = auto()
@@ -99,7 +102,7 @@ class Reply(Enum):
     DONE = auto()
     REFUSED = auto()
     """The brokers did not abort the transaction, which may have committed meanwhile. Or the intent
-    that was to be confirmed is gone."""
+    that was to be confirmed is gone. Or the rows need an ordinary round, and none was sent."""
     FAILED = auto()
     """The request may have taken effect, or may still do so."""
 
@@ -155,8 +158,14 @@ def advance(state: DirectState, result: StepResult) -> DirectState:
             return replace(state, step=Step.COMMIT)
         case Step.WRITE, Reply.FAILED:  # only the owner commits, and it now never will
             return replace(state, step=Step.DELETE_INTENT)
+        case Step.WRITE, Reply.REFUSED:
+            return replace(state, step=Step.SKIP_EPOCH)
+        case Step.SKIP_EPOCH, Reply.DONE:
+            return replace(state, step=Step.DELETE_INTENT, producers=_return_producer(state))
+        case Step.SKIP_EPOCH, Reply.FAILED:
+            return replace(state, step=Step.DELETE_INTENT)
         case Step.COMMIT, Reply.DONE:
-            return _record_commit(state)
+            return DirectState(producers=_return_producer(state), published=state.intent)
         case (Step.COMMIT, Reply.FAILED) | (Step.ABORT, Reply.REFUSED):
             return replace(state, step=Step.DESCRIBE)
         case Step.CONFIRM_INTENT, Reply.DONE:
@@ -201,12 +210,13 @@ def classify_id_state(
     return IntentStatus.SUPERSEDED
 
 
-def _record_commit(state: DirectState) -> DirectState:
+def _return_producer(state: DirectState) -> tuple[RoundProducer, ...]:
+    """Return the producers, with the next epoch of the one whose transaction has just ended."""
     assert state.intent is not None
-    producers = state.producers
-    if state.intent.producer.epoch < MAX_EPOCH:
-        producers += (replace(state.intent.producer, epoch=state.intent.producer.epoch + 1),)
-    return DirectState(producers=producers, published=state.intent)
+    producer = state.intent.producer
+    if producer.epoch >= MAX_EPOCH:
+        return state.producers
+    return *state.producers, replace(producer, epoch=producer.epoch + 1)
 
 
 def _end_round(state: DirectState) -> DirectState:

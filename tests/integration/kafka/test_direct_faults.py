@@ -51,7 +51,7 @@ SIDES = ("before", "after")
 SUCCESSORS = ("direct", "ordinary", "once")
 # The third round reuses an id, whose state still shows the first round's commit.
 ROUND_POINTS = [
-    *((f"create_producer:{side}", 1) for side in SIDES),
+    *product(map(":".join, product(("create_producer", "skip_epoch"), SIDES)), (1,)),
     *product(map(":".join, product(("claim", "write", "commit"), SIDES)), (1, 3)),
 ]
 RESOLVING_STEPS = {

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import secrets
 from contextlib import AsyncExitStack, asynccontextmanager
+from itertools import cycle
 from math import inf
 
 import psycopg
@@ -38,6 +39,7 @@ from tests.support.participants.kafka.outbox import (
     slow_second_phase,
     until_published,
 )
+from tests.support.participants.kafka.sending import ids_in_states, wait_for_markers
 from tests.support.participants.postgres.pooler import pooled
 from tests.support.servers.kafka import read_committed
 from tests.support.servers.postgres import query
@@ -191,6 +193,25 @@ async def test_rows_that_must_wait_do_not_lengthen_the_pause(start, topic, monke
             await shop.send(topic, numbered(1, 1))
             await until_published(shop.database)
     assert set(list_pauses()) == {0.01}
+
+
+async def test_rounds_whose_rows_must_wait_take_no_new_ids(start, topic, broker, monkeypatch):
+    async def are_visible(waits, rows):
+        return next(answers)
+
+    answers = cycle([False, False, True])  # each id waits when new, and after a commit or a wait
+    monkeypatch.setattr(direct, "INITIAL_PAUSE", 0)
+    monkeypatch.setattr(TopicWaits, "are_visible", are_visible)
+    async with start() as (shop, relay):
+        for record in numbered(1, 9):
+            await shop.send(topic, [record])
+            await until_published(shop.database)
+            await until(lambda: relay.is_between_rounds)
+            await wait_for_markers(shop.servers)
+        assert relay.direct_rows == 3
+        infix = relay._direct._requests._id_infix
+    assert sum(infix in name for name in await ids_in_states(shop.servers)) == 2
+    await check_exactly_once(broker.bootstrap_servers, topic, numbered(1, 9))
 
 
 async def test_relay_without_insert_says_why_and_publishes(database, broker, topic, caplog):

@@ -53,6 +53,11 @@ def continue_with(step):
     return lambda state: replace(state, step=step)
 
 
+def keep_the_epoch(state):
+    producers = (*state.producers, state.intent.producer)
+    return replace(state, step=Step.DELETE_INTENT, producers=producers)
+
+
 def ignore_the_epoch(monkeypatch):
     classify = protocol.classify_id_state
     monkeypatch.setattr(
@@ -79,6 +84,9 @@ BUGS = {
     ),
     "a failed write is committed": plant_transition(
         Step.WRITE, Reply.FAILED, continue_with(Step.COMMIT)
+    ),
+    "an unused producer keeps its epoch": plant_transition(
+        Step.WRITE, Reply.REFUSED, keep_the_epoch
     ),
     "a failed commit counts as an abort": plant_transition(
         Step.COMMIT, Reply.FAILED, continue_with(Step.DELETE_INTENT)

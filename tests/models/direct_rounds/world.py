@@ -206,6 +206,8 @@ class DirectWorld:
                 partial, _ = self._write(state, relay.intent.producer, relay.intent.ids[:1])
                 failed = protocol.advance(relay, Reply.FAILED)
                 yield (number, "writes one record"), partial.with_relay(number, failed)
+                refused = protocol.advance(relay, Reply.REFUSED)
+                yield (number, "finds a row that must wait"), state.with_relay(number, refused)
         for producer, each in state.list_producers():
             if each.state == "Ongoing":
                 yield ("timeout of", producer), self._abort(state, producer)[0]
@@ -248,6 +250,9 @@ class DirectWorld:
                 return self._write(state, intent.producer, intent.ids)
             case Step.COMMIT:
                 return self._commit(state, intent.producer)
+            case Step.SKIP_EPOCH:
+                following, reply = self._abort(state, intent.producer)
+                return following, Reply.DONE if reply is Reply.DONE else Reply.FAILED
             case Step.CONFIRM_INTENT:
                 if state.table.intent != intent:
                     return state, Reply.REFUSED

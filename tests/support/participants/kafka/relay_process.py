@@ -16,6 +16,7 @@ from contextlib import suppress
 from itertools import count
 from pathlib import Path
 from types import TracebackType
+from unittest.mock import patch
 
 import msgspec
 
@@ -23,6 +24,7 @@ from syncpoint.coordinator.runtime import failpoint
 from syncpoint.kafka import Relay
 from syncpoint.participants.kafka.outbox import outbox
 from syncpoint.participants.kafka.outbox.outbox import OutboxRow
+from syncpoint.participants.kafka.relay.waits import TopicWaits
 from tests.support.participants.kafka.direct import insert_rows, running_direct_relay
 from tests.support.participants.kafka.direct_timing import without_time_limits
 from tests.support.participants.kafka.outbox import Shop
@@ -132,6 +134,8 @@ async def _run_direct_rounds(plan: RelayCrashPlan) -> None:
     def insert_next(_: int = 0) -> None:
         insert_rows(plan.database, plan.topic, [next(values), next(values)])
 
+    if plan.point.startswith("skip_epoch"):
+        patch.object(TopicWaits, "are_visible", return_value=False).start()
     with without_time_limits(has_real_timeout=plan.has_real_timeout):
         async with shop.coordinator, running_direct_relay(shop, progress=insert_next):
             insert_next()
