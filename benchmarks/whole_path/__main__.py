@@ -13,10 +13,11 @@ no prepared transactions.
     default  the same program on this source
     direct   this source with `direct_rounds=True`, and `connection=` on the baseline's pool
 
-    idle     no orders; the CPU is per second, and omits the broker
-    sparse   4 orders a second at random times, the same for all
-    steady   100 orders a second
-    clients  32 clients, as fast as their orders are accepted
+    idle      no orders; the CPU is per second, and omits the broker
+    sparse    4 orders a second at random times, the same for all
+    moderate  20 orders a second, likewise
+    steady    100 orders a second
+    clients   32 clients, as fast as their orders are accepted
 
 All implementations run throughout, each with a PostgreSQL server of its own. They are idle
 together, and then take turns at each load. The latency ends at the invoice's INSERT, and the rate
@@ -46,14 +47,14 @@ IMPLEMENTATIONS = {
     "default": Implementation("services", "shop"),
     "direct": Implementation("services", "direct_shop"),
 }
-LOADS = "idle", "sparse", "steady", "clients"
+LOADS = "idle", "sparse", "moderate", "steady", "clients"
 SETTLE_SECONDS = 5
 """For the jobs that follow a start."""
 IDLE_SECONDS = 20
 WARM_UP_ORDERS = 200
-SPARSE_RATE = 4
+RANDOM_RATES = {"sparse": 4, "moderate": 20}
 STEADY_RATE = 100
-ORDERS_PER_TURN = {"sparse": 32, "steady": 300, "clients": 800}
+ORDERS_PER_TURN = {"sparse": 24, "moderate": 60, "steady": 300, "clients": 800}
 
 
 def place_orders(deployment: Deployment, load: str, orders: int, seed: int) -> Awaitable[None]:
@@ -62,7 +63,7 @@ def place_orders(deployment: Deployment, load: str, orders: int, seed: int) -> A
     if load == "steady":
         return deployment.place_at([number / STEADY_RATE for number in range(orders)])
     generator = random.Random(seed)
-    seconds = orders / SPARSE_RATE
+    seconds = orders / RANDOM_RATES[load]
     return deployment.place_at(sorted(generator.uniform(0, seconds) for _ in range(orders)))
 
 

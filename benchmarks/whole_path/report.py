@@ -34,8 +34,13 @@ class Target(NamedTuple):
 TARGETS = (
     Target("sparse", MEDIAN, "default", "0.9.0", 1.1),
     Target("sparse", MEDIAN, "direct", "polling", 0.5),
-    Target("steady", MEDIAN, "direct", "polling", 0.9),
-    Target("steady", CPU, "direct", "polling", 1.3),
+    Target("moderate", MEDIAN, "default", "0.9.0", 1.1),
+    Target("steady", MEDIAN, "default", "polling", 0.4),
+    Target("steady", MEDIAN, "default", "woken", 4),
+    Target("steady", CPU, "default", "woken", 1.5),
+    Target("steady", MEDIAN, "direct", "polling", 0.4),
+    Target("steady", MEDIAN, "direct", "woken", 4),
+    Target("steady", CPU, "direct", "woken", 1.5),
     Target("idle", CPU, "default", "0.9.0", 1.1),
     Target("idle", CPU, "direct", "0.9.0", 1.1),
 )

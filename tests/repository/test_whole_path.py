@@ -19,12 +19,12 @@ def test_cpu_is_per_order_or_per_idle_second() -> None:
 
 
 def test_targets_are_met_missed_or_left_out(capsys: pytest.CaptureFixture[str]) -> None:
-    polling = {report.MEDIAN: 100.0, report.CPU: 10.0}
-    direct = {report.MEDIAN: 80.0, report.CPU: 14.0}
-    report.print_targets({"steady": {"polling": polling, "direct": direct}})
+    woken = {report.MEDIAN: 5.0, report.CPU: 10.0}
+    direct = {report.MEDIAN: 15.0, report.CPU: 16.0}
+    report.print_targets({"steady": {"woken": woken, "direct": direct}})
     assert capsys.readouterr().out.strip().splitlines()[2:] == [
-        "| steady | median ms | direct / polling | 0.9 | 0.80 | met |",
-        "| steady | CPU ms | direct / polling | 1.3 | 1.40 | missed |",
+        "| steady | median ms | direct / woken | 4 | 3.00 | met |",
+        "| steady | CPU ms | direct / woken | 1.5 | 1.60 | missed |",
     ]
 
 
