@@ -154,11 +154,12 @@ crash: setup  ## KAFKA=1 MYSQL=mariadb STORE=paxos DRIVER=asyncpg: inject every 
 	@$(BIN)/python -m tests.faults.crash --all $(if $(KAFKA),--kafka) $(if $(STORE),--store $(STORE)) \
 	    $(if $(DRIVER),--driver $(DRIVER)) $(if $(MYSQL),--mysql $(MYSQL))
 
-torture: setup  ## MINUTES=3 SEED=7 KAFKA=1|outbox DIRECT=1 PLANTED=no-fence STORE=etcd MYSQL=mariadb RELEASE=0.9.0: kills, pauses, cuts, aborts aimed at commits; SETUP=separate|participant|paxos|direct-rounds|keyed-rounds|two-phase-rounds: failovers
+torture: setup  ## MINUTES=3 SEED=7 KAFKA=1|outbox DIRECT=1 LEADERLESS=1 PLANTED=no-fence STORE=etcd MYSQL=mariadb RELEASE=0.9.0: kills, pauses, cuts, aborts aimed at commits; SETUP=separate|participant|paxos|direct-rounds|keyed-rounds|two-phase-rounds: failovers
 	@$(BIN)/python -m tests.faults.torture$(if $(SETUP),.failover --setup $(SETUP)) \
 	    --minutes $(or $(MINUTES),3) $(if $(SEED),--seed $(SEED)) \
 	    $(if $(KAFKA),--kafka) $(if $(filter outbox,$(KAFKA)),--outbox) \
-	    $(if $(DIRECT),--direct) $(if $(PLANTED),--planted $(PLANTED)) \
+	    $(if $(DIRECT),--direct) $(if $(LEADERLESS),--leaderless) \
+	    $(if $(PLANTED),--planted $(PLANTED)) \
 	    $(if $(STORE),--store $(STORE)) $(if $(MYSQL),--mysql $(MYSQL)) \
 	    $(if $(RELEASE),--release $(RELEASE))
 

@@ -1,8 +1,8 @@
 """Run the torture test from the command line.
 
     python -m tests.faults.torture --minutes 3 [--seed 7] [--clients 32] [--kafka] [--store etcd]
-        [--outbox] [--direct] [--planted no-fence] [--mysql mariadb] [--no-snapshots]
-        [--release 0.9.0]
+        [--outbox] [--direct] [--leaderless] [--planted no-fence] [--mysql mariadb]
+        [--no-snapshots] [--release 0.9.0]
     python -m tests.faults.torture check FOLDER
 
 The first form runs it and prints the result; Ctrl-C ends the faults early and checks the run so
@@ -52,6 +52,7 @@ def main() -> int:
         help="like --kafka, in mode outbox; with --store postgresql, its database cannot prepare",
     )
     parser.add_argument("--direct", action="store_true", help="with --outbox: direct rounds")
+    parser.add_argument("--leaderless", action="store_true", help="with --direct: lose markers")
     parser.add_argument("--planted", choices=DIRECT_BUGS, help="with --direct: a bug to be found")
     parser.add_argument(
         "--store",
@@ -76,8 +77,8 @@ def main() -> int:
     arguments = parser.parse_args()
     if arguments.direct and (arguments.release or not arguments.outbox):
         parser.error("--direct needs --outbox, and no --release")
-    if arguments.planted and not arguments.direct:
-        parser.error("--planted needs --direct")
+    if (arguments.planted or arguments.leaderless) and not arguments.direct:
+        parser.error("--planted and --leaderless need --direct")
     seed = random.randrange(1_000_000) if arguments.seed is None else arguments.seed
     options = Options(
         seed=seed,
@@ -87,6 +88,7 @@ def main() -> int:
         outbox=arguments.outbox,
         direct=arguments.direct,
         direct_bug=arguments.planted or "",
+        leaderless=arguments.leaderless,
         store=arguments.store,
         mysql=arguments.mysql,
         two_way=TWO_WAY_SHARE,
@@ -101,6 +103,7 @@ def main() -> int:
     command += f" --clients {options.clients}" + (" --kafka" if arguments.kafka else "")
     command += " --outbox" if arguments.outbox else ""
     command += " --direct" if arguments.direct else ""
+    command += " --leaderless" if arguments.leaderless else ""
     command += f" --planted {arguments.planted}" if arguments.planted else ""
     command += f" --every {arguments.every:g} --longest {arguments.longest:g}"
     command += f" --store {arguments.store}" if arguments.store else ""

@@ -18,6 +18,7 @@ from tests.faults.torture.model import (
     BALANCE,
     DATABASES,
     EVENTS,
+    MARKER_LOST,
     MAX_CYCLE_SECONDS,
     MIN_DIRECT_SHARE,
     SETTINGS,
@@ -52,6 +53,7 @@ INVARIANTS = {
     "money": "every balance is what its marker rows add up to, and the total never changes",
     "evidence": "a run with readers proves nothing unless a snapshot succeeded before the calm",
     "direct": "a run with direct rounds proves nothing unless they published many records",
+    "marker": "a run with leaderless partitions proves nothing unless Kafka lost a marker",
     "keys": "an idempotency key commits once, and repeats are told of that one",
     "order": "the records of a key are in the order of its transactions",
     "deadlock": "no transaction ends by its timeout because of a cycle of lock waits",
@@ -448,7 +450,11 @@ class _Run:
             yield Violation("I6", "the relays did not publish the backlog after the faults")
         if found.relay_exit:
             yield Violation("I6", f"`syncpoint outbox relay --once` exited with {found.relay_exit}")
-        if self.evidence.options.direct and found.direct_rows <= MIN_DIRECT_SHARE * len(found.sent):
+        options = self.evidence.options
+        if options.leaderless:  # ordinary rounds publish most records, after the long outages
+            if not any(fault.detail.startswith(MARKER_LOST) for fault in self.evidence.faults):
+                yield Violation("marker", "none was lost")
+        elif options.direct and found.direct_rows <= MIN_DIRECT_SHARE * len(found.sent):
             yield Violation("direct", f"only {found.direct_rows} of {len(found.sent)}")
         if not found.calm_commits:
             yield Violation("I6", "nothing was committed after the faults had ended")

@@ -275,6 +275,11 @@ def only_ordinary_rounds_publish(evidence: Evidence) -> Evidence:
     return change(evidence, options=change(evidence.options, direct=True))
 
 
+@damage("marker")
+def no_marker_is_lost(evidence: Evidence) -> Evidence:
+    return change(evidence, options=change(evidence.options, direct=True, leaderless=True))
+
+
 @damage("I6")
 def the_last_relay_fails(evidence: Evidence) -> Evidence:
     return with_final_state(with_outbox(evidence), relay_exit=3)

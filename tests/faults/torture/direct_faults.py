@@ -8,12 +8,15 @@ from collections.abc import Awaitable, Callable
 from tests.faults.timing import holds_within
 from tests.faults.torture.direct_rounds import ROUND_POINTS, TAKEOVER_SECONDS, hold_direct_round
 from tests.faults.torture.faults import FaultContext, Kind, apply_rule, kill, pause
+from tests.faults.torture.lost_markers import time_out_without_leader
 from tests.faults.torture.network import OnRequest
 from tests.faults.torture.slots import Slot
 from tests.support.participants.kafka.commands import running_old_relay
 from tests.support.participants.kafka.direct_audit import CLAIM
 
 OLD_RELAY_SECONDS = 8.0
+OLD_RELAY = "relay of 0.9.0"
+LEADERLESS = "timeout without a leader"
 
 
 async def _at_each_point(scene: FaultContext, disrupt: Callable[[Slot], Awaitable[str]]) -> str:
@@ -59,5 +62,6 @@ KINDS: dict[str, Kind] = {
     "kill in direct round": kill_in_round,
     "pause in direct round": pause_in_round,
     "disrupt claims": disrupt_claims,
-    "relay of 0.9.0": run_old_relay,
+    OLD_RELAY: run_old_relay,
+    LEADERLESS: time_out_without_leader,
 }

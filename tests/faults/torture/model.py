@@ -41,6 +41,8 @@ MAX_CYCLE_SECONDS = 2.0
 
 MIN_DIRECT_SHARE = 0.1
 """Of the records of a run with direct rounds. Ordinary rounds publish each fault's backlog."""
+MARKER_LOST = "a marker was lost"
+"""Begins the `detail` of a fault in which Kafka has lost the marker of a direct round."""
 
 ReaderKind = Literal["", "snapshot", "plain"]
 
@@ -67,6 +69,8 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the outbox's relays have `direct_rounds`."""
     direct_bug: str = ""
     """One of `DIRECT_BUGS`, to plant in those relays."""
+    leaderless: bool = False
+    """Whether direct rounds also time out while their partitions have no leader."""
     store: str = ""
     """The log's store: three servers with three recovering daemons, or for "postgresql" the first
     database's server. If empty, the log is a SQLite file.

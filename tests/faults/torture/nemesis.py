@@ -34,6 +34,8 @@ def applicable_faults(options: Options) -> tuple[str, ...]:
         without.update(faults.BROKER_FAULTS)
     if not options.direct:
         without.update(direct_faults.KINDS)
+    if not options.leaderless:
+        without.add(direct_faults.LEADERLESS)
     if options.store != POSTGRESQL_STORE:
         without.add(faults.SLOW_FLUSHES)
     if options.mysql:  # on MariaDB, recovery must kill the session that holds such a branch

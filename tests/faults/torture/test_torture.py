@@ -99,7 +99,19 @@ def test_torture_with_outbox_finds_no_violation(store: str) -> None:
 @pytest.mark.parametrize("store", ["", "postgresql"], ids=["prepared", "stock"])
 def test_torture_with_direct_rounds_finds_no_violation(store: str) -> None:
     options = msgspec.structs.replace(DIRECT, store=store)
-    directory, _, _ = run_torture(options, list(direct_faults.KINDS), committed=30)
+    kinds = [kind for kind in direct_faults.KINDS if kind != direct_faults.LEADERLESS]
+    directory, _, _ = run_torture(options, kinds, committed=30)
+    shutil.rmtree(directory)
+
+
+@pytest.mark.long
+def test_torture_with_lost_marker_of_direct_round_finds_no_violation() -> None:
+    # This seed starts the old relay while that fault lasts.
+    options = msgspec.structs.replace(
+        DIRECT, seed=4, seconds=25.0, store="postgresql", leaderless=True
+    )
+    kinds = direct_faults.LEADERLESS, direct_faults.OLD_RELAY
+    directory, _, _ = run_torture(options, kinds, committed=30)
     shutil.rmtree(directory)
 
 

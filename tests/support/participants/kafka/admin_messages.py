@@ -39,6 +39,25 @@ ALTER_CONFIGS = define_message(
         ],
     },
 )
+ALTER_PARTITION_REASSIGNMENTS = define_message(
+    45,
+    0,
+    {
+        "timeout_ms": INT32,
+        "topics": [{"name": TEXT, "partitions": [{"index": INT32, "replicas": [INT32]}]}],
+    },
+    {
+        "throttle_time_ms": INT32,
+        "error_code": INT16,
+        "error_message": TEXT,
+        "topics": [
+            {
+                "name": TEXT,
+                "partitions": [{"index": INT32, "error_code": INT16, "error_message": TEXT}],
+            }
+        ],
+    },
+)
 CREATE_ACLS = define_message(
     30,
     2,
