@@ -14,6 +14,8 @@ operations:
   single      an update in one database
   outside     the same update, outside any transactional function
   record      a read, two updates and an outbox record in one database
+  hundred     fifty reads and fifty updates in one database
+  flush       a flush and a commit of 1,000 new ORM objects in one database
 
 counts, over all threads and without periodic work:
   bytecodes   executed Python instructions; `to plain` is their ratio

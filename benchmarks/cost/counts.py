@@ -10,7 +10,7 @@ from typing import NamedTuple
 from benchmarks.cost.budget import Budget, Counts, compute_medians
 from benchmarks.cost.counting_proxy import RoundTrip, run_counting_proxy
 from benchmarks.cost.probes import Trace, drain
-from benchmarks.cost.stacks import MODES, SYNCPOINT_MODES, WRITE
+from benchmarks.cost.stacks import STACKS, SYNCPOINT_MODES, WRITE
 from benchmarks.cost.worker import WARM_UP_RUNS, Worker, run_worker
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 
@@ -51,9 +51,10 @@ def count_operations(
         worker = resources.enter_context(run_worker(servers, ports, stack, mode, is_counted=True))
         if is_planted:
             worker.planted.append(WRITE)
-        for operation in MODES[mode]:
+        operations = STACKS[stack].list_operations(mode)
+        for operation in operations:
             worker.time(operation, WARM_UP_RUNS)
-        for operation in MODES[mode]:
+        for operation in operations:
             for row in _sample(f"{stack} {mode} {operation}", worker, operation, trips):
                 if _has_enough_samples(row, mode, budget):
                     break

@@ -13,12 +13,16 @@ from django.conf import settings
 from django.db import connections, models, transaction
 from sqlalchemy import create_engine, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from syncpoint.postgres import PostgreSQL
 
 READ = "SELECT balance FROM account WHERE balance >= %s AND id = %s"
 WRITE = "UPDATE account SET balance = balance + %s WHERE id = %s"
+FLUSH = "flush"
+"""In place of a statement: add `FLUSHED_OBJECTS` new objects to the session, and flush it."""
+FLUSHED_OBJECTS = 1000
+CREATE_ITEMS = "CREATE TABLE item (id serial PRIMARY KEY, name text, amount int)"
 VALUES = (1, 1)
 NAMED_VALUES = {"amount": 1, "id": 1}
 CLAUSES = {sql: text(sql % (":amount", ":id")) for sql in (READ, WRITE)}
@@ -32,12 +36,16 @@ OPERATIONS: dict[str, Work] = {
     "single": [[WRITE]],
     "outside": [[WRITE]],
     "record": [[READ, WRITE, WRITE]],
+    "hundred": [[READ, WRITE] * 50],
+    "flush": [[FLUSH]],
 }
+LARGE_OPERATIONS = ("hundred", "flush")
+"""They show the cost per statement and per object. Counting them is slow, so one stack has them."""
 MODES = {
-    "plain": ("transfer", "request", "single", "outside"),
+    "plain": ("transfer", "request", "single", "outside", *LARGE_OPERATIONS),
     "twophase": ("transfer", "request"),
-    "explicit": ("transfer", "request", "single"),
-    "auto": ("transfer", "request", "single", "outside"),
+    "explicit": ("transfer", "request", "single", "hundred"),
+    "auto": ("transfer", "request", "single", "outside", *LARGE_OPERATIONS),
     "hand": ("record",),
     "send": ("record",),
 }
@@ -130,6 +138,31 @@ def _build_sqlalchemy_async(driver: str, urls: Sequence[str], mode: str) -> Appl
     return Application(participants, functions[mode])
 
 
+class _Model(DeclarativeBase):
+    pass
+
+
+class _Item(_Model):
+    __tablename__ = "item"
+
+    id: Mapped[int] = mapped_column(primary_key=True)
+    name: Mapped[str]
+    amount: Mapped[int]
+
+
+def _run_in_session(session: Session, statements: Sequence[str]) -> list[_Item]:
+    """Return the new objects. A session holds them weakly, and would have none left to expire."""
+    items: list[_Item] = []
+    for sql in statements:
+        if sql == FLUSH:
+            items += [_Item(name=f"n{number}", amount=number) for number in range(FLUSHED_OBJECTS)]
+            session.add_all(items)
+            session.flush()
+        else:
+            session.execute(CLAUSES[sql], NAMED_VALUES)
+    return items
+
+
 def _build_sqlalchemy_sync(driver: str, urls: Sequence[str], mode: str) -> Application:
     engines = [create_engine(url.replace("://", f"+{driver}://")) for url in urls]
     participants = _create_participants(engines, mode)
@@ -137,8 +170,7 @@ def _build_sqlalchemy_sync(driver: str, urls: Sequence[str], mode: str) -> Appli
     def plain(work: Work) -> None:
         for index, statements in enumerate(work):
             with Session(engines[index]) as session:
-                for sql in statements:
-                    session.execute(CLAUSES[sql], NAMED_VALUES)
+                _kept = _run_in_session(session, statements)
                 session.commit()
 
     def twophase(work: Work) -> None:
@@ -151,9 +183,7 @@ def _build_sqlalchemy_sync(driver: str, urls: Sequence[str], mode: str) -> Appli
 
     def explicit(work: Work) -> None:
         for index, statements in enumerate(work):
-            session = participants[index].blocking.session()
-            for sql in statements:
-                session.execute(CLAUSES[sql], NAMED_VALUES)
+            _run_in_session(participants[index].blocking.session(), statements)
 
     functions = {"plain": plain, "twophase": twophase, "explicit": explicit, "auto": plain}
     return Application(participants, functions[mode])
@@ -205,6 +235,10 @@ class Stack(NamedTuple):
     title: str
     build: Callable[[Sequence[str], str], Application]
     modes: tuple[str, ...] = ("plain", "twophase", "explicit", "auto")
+    omitted: tuple[str, ...] = LARGE_OPERATIONS
+
+    def list_operations(self, mode: str) -> list[str]:
+        return [operation for operation in MODES[mode] if operation not in self.omitted]
 
 
 STACKS = {
@@ -217,7 +251,7 @@ STACKS = {
         "SQLAlchemy async, asyncpg", partial(_build_sqlalchemy_async, "asyncpg")
     ),
     "sqlalchemy-sync": Stack(
-        "SQLAlchemy sync, psycopg", partial(_build_sqlalchemy_sync, "psycopg")
+        "SQLAlchemy sync, psycopg", partial(_build_sqlalchemy_sync, "psycopg"), omitted=()
     ),
     "sqlalchemy-psycopg2": Stack(
         "SQLAlchemy sync, psycopg2", partial(_build_sqlalchemy_sync, "psycopg2")

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from statistics import fmean, median
 
-from benchmarks.cost.stacks import MODES, STACKS
+from benchmarks.cost.stacks import LARGE_OPERATIONS, MODES, STACKS, Stack
 from benchmarks.cost.worker import WARM_UP_RUNS, Worker, run_worker
 from syncpoint._bench.delay_proxy import run_delay_proxy
 from syncpoint._bench.stats import BenchPart, BenchResult
@@ -18,6 +18,7 @@ ROUNDS = 11
 ROUND_SECONDS = 0.1
 RTT_MS = 1.0
 _BATCH_RUNS = 4
+_UNDELAYED = ("transfer", "single", "outside", *LARGE_OPERATIONS)
 
 _HEADINGS = {
     "plain": "plain",
@@ -31,6 +32,8 @@ _TABLES = (
     ("A transfer, application CPU", "transfer", "cpu_ms"),
     ("One database, latency", "single", "p50_ms"),
     ("Outside a transaction, application CPU", "outside", "cpu_ms"),
+    ("A hundred statements, application CPU", "hundred", "cpu_ms"),
+    ("A flush of 1,000 objects, application CPU", "flush", "cpu_ms"),
 )
 
 Results = dict[tuple[str, str, str], BenchResult]
@@ -40,8 +43,10 @@ Results = dict[tuple[str, str, str], BenchResult]
 class _Comparison(BenchPart):
     """One operation in each mode of a stack."""
 
-    def __init__(self, workers: Mapping[str, Worker], operation: str, rounds: int) -> None:
-        modes = [mode for mode in workers if operation in MODES[mode]]
+    def __init__(
+        self, stack: Stack, workers: Mapping[str, Worker], operation: str, rounds: int
+    ) -> None:
+        modes = [mode for mode in workers if operation in stack.list_operations(mode)]
         super().__init__(rounds, [[(mode, 1) for mode in modes]] if len(modes) > 1 else [])
         self._workers = workers
         self._operation = operation
@@ -71,17 +76,18 @@ def print_timings(servers: Sequence[EmbeddedServer], stacks: Sequence[str], roun
     with run_delay_proxy(direct, max(RTT_MS - overhead_ms, 0) / 1000) as delayed:
         for stack in stacks:
             print(f"Timing {stack}", file=sys.stderr)
-            results |= _time_stack(
-                servers, direct, stack, ["transfer", "single", "outside"], rounds
-            )
+            results |= _time_stack(servers, direct, stack, _UNDELAYED, rounds)
             results |= _time_stack(servers, delayed, stack, ["request"], rounds)
             round_trips.append(_measure_rtt_ms(servers[0], delayed[0]))
     print(
         f"The request's round trip took {median(round_trips):.2f} ms"
         f" ({min(round_trips):.2f} to {max(round_trips):.2f})."
     )
+    print("The ratio to plain commits is in parentheses.")
+    measured = {operation for _, _, operation in results}
     for title, operation, field in _TABLES:
-        print(f"\n### {title}\n\n{_format_table(results, operation, field)}")
+        if operation in measured:
+            print(f"\n### {title}\n\n{_format_table(results, operation, field)}")
 
 
 def _measure_rtt_ms(server: EmbeddedServer, port: int) -> float:
@@ -102,7 +108,7 @@ def _time_stack(
             for mode in STACKS[stack].modes
         }
         for operation in operations:
-            comparison = _Comparison(workers, operation, rounds)
+            comparison = _Comparison(STACKS[stack], workers, operation, rounds)
             for step in comparison.steps():
                 step.run()
             results |= {(stack, result.case, operation): result for result in comparison.results()}
@@ -114,11 +120,15 @@ def _format_table(results: Results, operation: str, field: str) -> str:
     decimals = 0 if operation == "request" else 1
     lines = [["stack", *(_HEADINGS[mode] for mode in modes)], ["---"] * (len(modes) + 1)]
     for name, stack in STACKS.items():
-        if (name, "plain", operation) not in results:
+        if (plain := results.get((name, "plain", operation))) is None:
             continue
         cells = [stack.title]
         for mode in modes:
-            result = results.get((name, mode, operation))
-            cells.append(f"{getattr(result, field):.{decimals}f} ms" if result else "")
+            if (result := results.get((name, mode, operation))) is None:
+                cells.append("")
+                continue
+            milliseconds = getattr(result, field)
+            ratio = "" if result is plain else f" ({milliseconds / getattr(plain, field):.2f})"
+            cells.append(f"{milliseconds:.{decimals}f} ms{ratio}")
         lines.append(cells)
     return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)

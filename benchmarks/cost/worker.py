@@ -20,7 +20,15 @@ import psycopg
 
 from benchmarks.cost.probes import Stopwatch, Times, Trace, Tracer, time_held
 from benchmarks.cost.sending import TABLES, build_sender
-from benchmarks.cost.stacks import OPERATIONS, STACKS, WRITE, Work
+from benchmarks.cost.stacks import (
+    CREATE_ITEMS,
+    FLUSH,
+    FLUSHED_OBJECTS,
+    OPERATIONS,
+    STACKS,
+    WRITE,
+    Work,
+)
 from syncpoint import Coordinator, Settings
 from syncpoint._bench.workload import CREATE_ACCOUNTS
 from syncpoint.participants.postgres.embedded import EmbeddedServer
@@ -28,6 +36,7 @@ from syncpoint.participants.postgres.embedded import EmbeddedServer
 WARM_UP_RUNS = 8
 """Enough for psycopg, which prepares a statement after five executions."""
 _RESPONSE_SECONDS = 120
+_COUNT_WRITES = "SELECT balance + (SELECT count(*) FROM item) FROM account"
 _PRELOADED = [__name__, "asyncpg", "psycopg2", "sqlalchemy.dialects.postgresql"]
 
 
@@ -45,6 +54,7 @@ class Worker:
         self.pid = pid
         self.runs = 0
         self.writes = [0] * databases
+        """For each database, the number of updates and new objects."""
         self.planted: list[str] = []
         """Further statements for each database, which simulate a regression."""
         self._pipe = pipe
@@ -58,7 +68,8 @@ class Worker:
     def _run(self, operation: str, runs: int, *, is_traced: bool) -> list[Any]:
         work = [[*statements, *self.planted] for statements in OPERATIONS[operation]]
         for index, statements in enumerate(work):
-            self.writes[index] += runs * statements.count(WRITE)
+            objects = statements.count(FLUSH) * FLUSHED_OBJECTS
+            self.writes[index] += runs * (statements.count(WRITE) + objects)
         self.runs += runs
         self._pipe.send(_Request(work, operation != "outside", runs, is_traced))
         if not self._pipe.poll(_RESPONSE_SECONDS):
@@ -99,9 +110,9 @@ def run_worker(
         pipe.close()
     for server, writes in zip(servers, worker.writes, strict=True):
         with psycopg.connect(server.url(database)) as connection:
-            [(balance,)] = connection.execute("SELECT balance FROM account")
-        if balance != writes:
-            raise AssertionError(f"{stack} {mode} committed {balance} of {writes} writes")
+            [(committed,)] = connection.execute(_COUNT_WRITES)
+        if committed != writes:
+            raise AssertionError(f"{stack} {mode} committed {committed} of {writes} writes")
     if mode in TABLES:
         with psycopg.connect(servers[0].url(database)) as connection:
             table = "syncpoint_saga_outbox" if mode == "saga" else "syncpoint_outbox"
@@ -116,8 +127,11 @@ def _reset_database(server: EmbeddedServer, database: str) -> str:
         server.create_database(database)
     with psycopg.connect(server.url(database), autocommit=True) as connection:
         connection.execute("DROP SCHEMA IF EXISTS syncpoint CASCADE")
-        connection.execute("DROP TABLE IF EXISTS account, syncpoint_outbox, syncpoint_saga_outbox")
+        connection.execute(
+            "DROP TABLE IF EXISTS account, item, syncpoint_outbox, syncpoint_saga_outbox"
+        )
         connection.execute(CREATE_ACCOUNTS)
+        connection.execute(CREATE_ITEMS)
         connection.execute("INSERT INTO account VALUES (1, 0)")
     return server.url(database)
 

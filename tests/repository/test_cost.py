@@ -76,5 +76,5 @@ def test_row_without_budget_fails() -> None:
 @pytest.mark.long
 def test_timed_mode_prints_a_row_in_each_table() -> None:
     output = run_cost("--timed", "--rounds", "1", "--stacks", "sqlalchemy-sync")
-    row = r"^\| SQLAlchemy sync, psycopg \|( [\d.]+ ms \|){2,}$"
-    assert len(re.findall(row, output, re.MULTILINE)) == 5
+    row = r"^\| SQLAlchemy sync, psycopg \| [\d.]+ ms \|( [\d.]+ ms \(\d+\.\d\d\) \|)+$"
+    assert len(re.findall(row, output, re.MULTILINE)) == 7
