@@ -79,16 +79,18 @@ def has_pydantic_objects(session: Session) -> bool:
 
 def copy_loaded(state: InstanceState[Any]) -> dict[str, Any]:
     """Return the loaded columns of an object that are unchanged, and its loaded relationships."""
-    loaded = state.unmodified_intersection(state.dict)
-    values = {name: state.dict[name] for name in loaded if name in state.mapper.column_attrs}
-    for relationship in state.mapper.relationships:
+    current = state.dict
+    mapper = state.mapper
+    loaded = state.unmodified_intersection(current)
+    values = {name: current[name] for name in loaded.intersection(mapper.column_attrs.keys())}
+    for relationship in mapper.relationships:
         name = relationship.key
         if name in loaded:
-            value = state.dict[name]
+            value = current[name]
             if relationship.uselist:
                 value = list(value.values() if isinstance(value, Mapping) else value)
             values[name] = value
-        elif name in state.dict and relationship.uselist:
+        elif name in current and relationship.uselist:
             values[name] = list(state.attrs[name].history.non_added())
     return values
 

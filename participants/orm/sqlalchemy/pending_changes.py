@@ -35,8 +35,8 @@ def note_change(
         blocks[state] = get_block()
 
 
-def note_object(state: InstanceState[Any]) -> None:
-    """Record the block in which an object is added or deleted."""
+def note_deletion(state: InstanceState[Any]) -> None:
+    """Record the block in which an object is deleted."""
     transaction = get_current()
     if transaction is not None and transaction.savepoints.is_used:
         note_change(transaction, state, is_new=True)

@@ -14,10 +14,10 @@ from typing import Any, cast
 from weakref import WeakSet
 
 from sqlalchemy.engine.interfaces import ExecutionContext
-from sqlalchemy.orm import InstanceState, Session
+from sqlalchemy.orm import InstanceState
 
-from syncpoint.coordinator.transaction.context import get_current
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
+from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
 from . import sqlalchemy_compat
 from .shared_connection import SharedConnection
@@ -28,10 +28,9 @@ _ONE_TABLE = re.compile(r"SELECT [^()]+\sFROM \S+\s+WHERE (?!.*SELECT)", re.DOTA
 """Excludes the joins, subqueries and functions that a mapping can add to a reload."""
 
 
-def note_new_object(session: Session, state: InstanceState[Any]) -> None:
-    """Handle the event `transient_to_pending`."""
-    if isinstance(transaction := get_current(), CalleeTransaction):
-        transaction.adapter_state.setdefault(_NEW_OBJECTS, WeakSet()).add(state)
+def note_new_object(transaction: RunningTransaction, state: InstanceState[Any]) -> None:
+    """Record an object that a called service adds to a session, and that has no row yet."""
+    transaction.adapter_state.setdefault(_NEW_OBJECTS, WeakSet()).add(state)
 
 
 def note_statement(

@@ -137,7 +137,7 @@ async def main():
     paused, closed = threading.Event(), threading.Event()
 
     def pause(frame, kind, argument):
-        if frame.f_code is unenlisted._note_use.__code__:
+        if frame.f_code is unenlisted._on_attach.__code__:
             paused.set()
             closed.wait()
 
