@@ -397,10 +397,12 @@ class StatementHistory:
 
     Attributes:
         problem: Why the statements are not all known. Nothing more is recorded once it is set.
+        repeatable: The recorded statements whose further executions would add nothing.
     """
 
     def __init__(self, problem: str = "") -> None:
         self.problem = problem
+        self.repeatable: set[str] = set()
         self._statements: dict[Statement, None] = {}
         self._characters = 0
 
@@ -428,12 +430,15 @@ class StatementHistory:
                     self._discard("has changed a setting whose name is computed")
                     return
                 self._statements[statement, (name,)] = None
+        else:
+            self.repeatable.add(statement)
         if len(self._statements) > MAX_STATEMENTS:
             self._discard(f"has run more than {MAX_STATEMENTS} different statements")
 
     def _discard(self, problem: str) -> None:
         self.problem = problem
         self._statements.clear()
+        self.repeatable.clear()
 
 
 def find_bound_names(statement: str, rows: Iterable[Any]) -> Iterator[object]:

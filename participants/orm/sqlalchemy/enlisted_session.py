@@ -10,18 +10,19 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, cast
 
-from sqlalchemy import ClauseElement, Connection, Dialect, Engine, event, inspect
+from sqlalchemy import ClauseElement, Connection, Dialect, Engine, Result, event, inspect
 from sqlalchemy.exc import InvalidRequestError, ResourceClosedError
-from sqlalchemy.orm import Mapper, Session, object_mapper
+from sqlalchemy.orm import Mapper, ORMExecuteState, Session, object_mapper
 
 from syncpoint.adapter import (
     TransactionError,
 )
 from syncpoint.coordinator.runtime.callers import get_runner
 
+from ...sql_scanner import Effect, scan
 from . import sqlalchemy_compat
 from .after_end import forget_vote, watch_after_vote
-from .enlisted_connection import ConnectionGuard, is_write_statement
+from .enlisted_connection import ConnectionGuard
 from .expiry import commit_without_expiry, expire_deferred, has_pydantic_objects, load_columns
 from .handover import SessionCheckpoint
 from .savepoints import watch_open_blocks
@@ -54,6 +55,7 @@ class SessionGuard(Guard):
         checkpoint: The state that the session had before it joined, if it is the application's.
     """
 
+    mode = EnlistMode.MANUAL
     busy_runner: object = None
     """The task or thread that may be rolling back its connections, which no other may take over."""
     _is_committing = False
@@ -121,7 +123,7 @@ class SessionGuard(Guard):
             if (
                 self.session in guards
                 and connection not in guards
-                and is_write_statement(connection, statement)
+                and scan(statement, connection.dialect.name).effect is Effect.WRITES
             ):
                 raise TransactionError(
                     f"an enlisted session cannot write to {connection.engine.url!r} outside its "
@@ -154,6 +156,11 @@ class SessionGuard(Guard):
         if not self._has_entered and self.checkpoint is not None:
             self._has_entered = True
             self.checkpoint.enter()
+
+    def execute(self, statement: ORMExecuteState) -> Result[Any] | None:
+        """Return the result of a statement, or leave it to SQLAlchemy with None."""
+        self.enter()
+        return None
 
     def _begin(self, nested: bool = False) -> Any:
         return Session.begin(self.session, nested=True) if nested else BeginBlock(self, self._root)

@@ -118,9 +118,11 @@ def test_statement_history_is_bounded_and_keeps_no_values(database, monkeypatch)
         try:
             connection.execute(select(func.set_config("app.jwt", "header.secret", True)))
             rows = [("v.secret", f"app.n{number}", "v.secret") for number in range(2)]
-            connection.exec_driver_sql("SELECT %s, '%%s', set_config(%s, %s, true)", rows)
+            statement = "SELECT %s, '%%s', set_config(%s, %s, true)"
+            connection.exec_driver_sql(statement, rows)
+            connection.exec_driver_sql(statement, ("v.secret", "app.later", "v.secret"))
             bound = [values for _, values in state.history.statements if values]
-            assert bound == [("app.jwt",), ("app.n0",), ("app.n1",)]
+            assert bound == [("app.jwt",), ("app.n0",), ("app.n1",), ("app.later",)]
             connection.commit()
             assert state.history is None
             for statement, problem in (
