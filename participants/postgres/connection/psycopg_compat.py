@@ -169,7 +169,7 @@ def belongs_to_pool(connection: object) -> bool:
 def exchange_arguments(exchange: object) -> Mapping[str, Any]:
     """Return the arguments of a generator that has not started; empty for any other object."""
     frame = getattr(exchange, "gi_frame", None)
-    return {} if frame is None else frame.f_locals
+    return {} if frame is None else frame.f_locals.copy()  # the proxy's lookups are slow
 
 
 def describe_exchange(arguments: Mapping[str, Any]) -> tuple[Any, Any, Any, bool]:
