@@ -33,6 +33,7 @@ from typing import Any
 from ...config import Settings
 from ...errors import ConfigurationError, LogFull, LogUnavailable
 from ...model import (
+    LOCKS,
     Claim,
     LogLocation,
     RunId,
@@ -102,6 +103,8 @@ class KeyValueLog(ABC):
     full = ""
     """Always empty: heartbeats use the same store and report when it is full."""
     _journal_writes: JournalQueue
+    _lock_releases: JournalQueue
+    """Separate, because a holder waits only briefly to learn whether it had lost its lock."""
     _ended_runs: PurgeBacklog
     _tombstone_purger: tombstones.TombstonePurger
 
@@ -214,6 +217,7 @@ class KeyValueLog(ABC):
         self._proposals = ProposalQueue(store)
         self._write_tasks = set()
         self._journal_writes = JournalQueue(store)
+        self._lock_releases = JournalQueue(store)
         self._ended_runs = PurgeBacklog(store)
         self._tombstone_purger = tombstones.TombstonePurger(store)
         self._identity = store.identity
@@ -297,7 +301,7 @@ class KeyValueLog(ABC):
         self._client = self._store = self._proposals = None
         if client is None or store is None or proposals is None or self._pid != os.getpid():
             return
-        journal_writes = self._journal_writes
+        queues = self._journal_writes, self._lock_releases
         async with AsyncExitStack() as cleanup:
             # These run last, so that accepted writes can still use the client.
             cleanup.push_async_callback(client.close)
@@ -306,9 +310,10 @@ class KeyValueLog(ABC):
                 await proposals.drain()
                 if self._write_tasks:
                     await asyncio.wait(self._write_tasks)
-                await journal_writes.drain()
+                for queue in queues:
+                    await queue.drain()
             except asyncio.CancelledError:
-                batches = *proposals.abandon(), *journal_writes.abandon()
+                batches = [task for queue in (proposals, *queues) for task in queue.abandon()]
                 await stop_tasks([*batches, *self._write_tasks])
                 raise
 
@@ -354,7 +359,7 @@ class KeyValueLog(ABC):
         self, claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
     ) -> KeyState:
         store = self._require_open()
-        write = self._journal_writes.submit
+        write = (self._lock_releases if claim.space == LOCKS else self._journal_writes).submit
         return await self._run_write(claims.name_attempt(store, write, claim, attempt, expected))
 
     async def scan(

@@ -452,7 +452,7 @@ class ProposalQueue(_WriteQueue[PendingProposal]):
 
 
 class JournalQueue(_WriteQueue[PendingWrite]):
-    """The queue of saga starts, entries and keys' attempts, which would slow proposals down."""
+    """A queue of saga starts, entries and attempts, which would slow proposals down."""
 
     def submit(self, step: KVTransaction) -> asyncio.Future[bool]:
         """Queue an idempotent write. The result tells whether its conditions held."""

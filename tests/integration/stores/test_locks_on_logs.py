@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from syncpoint import Coordinator, LockLost, LockTimeout
+from syncpoint import Coordinator, LockLost, LockTimeout, Sagas
 from syncpoint._operations.admin.locks import list_held_locks
 from syncpoint.coordinator.log.base import KeyState
 from syncpoint.coordinator.model import LOCKS, Claim
@@ -183,3 +183,30 @@ async def test_postgresql_log_passes_a_lock_on_in_single_messages(request, monke
                 pass
             await until(lambda: not coordinator._require_engine().releasing)
     assert written == []
+
+
+async def test_release_does_not_wait_for_the_writes_of_sagas(request, monkeypatch):
+    coordinator = Coordinator(new_log_url("postgresql", request), cluster="shop")
+    sagas = Sagas(coordinator, run=False)
+    async with coordinator:
+        engine = coordinator._require_engine()
+        writes = engine.log._journal_writes
+        write = writes._write
+        is_writing = asyncio.Event()
+        may_write = asyncio.Event()
+
+        async def hold(jobs):
+            is_writing.set()
+            await may_write.wait()
+            return await write(jobs)
+
+        monkeypatch.setattr(writes, "_write", hold)
+        enqueuing = asyncio.create_task(sagas.enqueue("ship", {}, service="shipping"))
+        try:
+            async with coordinator.lock(NAME):
+                await is_writing.wait()
+            await until(lambda: not engine.releasing)
+        finally:
+            may_write.set()
+            await asyncio.wait([enqueuing])
+        assert await list_held_locks(engine.log, engine.members) == []
