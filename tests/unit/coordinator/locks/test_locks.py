@@ -25,6 +25,7 @@ from syncpoint.coordinator.locks import acquire
 from syncpoint.coordinator.log.base import KeyAttempt
 from syncpoint.coordinator.model import MemberId, TransactionId, id_floor, id_time_ms
 from syncpoint.testing import Memory, lose_response
+from tests.support.round_trips import count_calls
 from tests.support.system_clock import follow_patched_time
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
@@ -300,16 +301,16 @@ async def test_later_name_is_not_taken_on_an_outdated_read(pair, earlier):
     if earlier == "released":
         await _token(other, "b")
 
-    async def lock_both():
-        async with one.lock("a", "b", wait=60):
+    async def lock_all():
+        async with one.lock("1", "a", "b", wait=60):
             pass
 
     async with AsyncExitStack() as stack:
         if earlier == "renewed":
             second = await stack.enter_async_context(other.lock("b", ttl=10))
         async with other.lock("a"):
-            waiting = asyncio.create_task(lock_both())
-            await until(lambda: one._require_engine().reporter.awaited_locks)
+            waiting = asyncio.create_task(lock_all())
+            await asyncio.sleep(1)
             if earlier != "renewed":
                 second = await stack.enter_async_context(other.lock("b", ttl=10))
         while not waiting.done():
@@ -317,3 +318,26 @@ async def test_later_name_is_not_taken_on_an_outdated_read(pair, earlier):
             await asyncio.sleep(1)
         with pytest.raises(LockTimeout, match="'b'"):
             await waiting
+
+
+async def test_waiters_for_one_and_for_several_names_keep_their_order(pair):
+    one, _ = pair
+    served = []
+
+    async def take(number):
+        async with one.lock(*"abc"[: 1 if number % 2 else 3], wait=60):
+            served.append(number)
+
+    await asyncio.gather(*map(take, range(8)))
+    assert served == list(range(8))
+
+
+async def test_many_names_are_read_a_few_at_a_time(pair):
+    one, other = pair
+    names = [f"account/{number:04}" for number in range(1000)]
+    async with other.lock(names[1]):
+        reads = count_calls(one._require_engine().log, "read_key")
+        with pytest.raises(LockTimeout):
+            async with one.lock(*names):
+                pass
+    assert reads.total() < 2 * acquire.MAX_CONCURRENT_READS
