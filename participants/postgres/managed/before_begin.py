@@ -76,12 +76,15 @@ class InfoBeforeBegin(ConnectionInfo):
 
     @property
     def pipeline_status(self) -> PipelineStatus:
-        return super().pipeline_status if self._managed.has_begun else PipelineStatus.OFF
+        is_deferred = self._managed.deferred_begin is not None
+        return PipelineStatus.OFF if is_deferred else super().pipeline_status
 
     @property
     def transaction_status(self) -> TransactionStatus:
         status = super().transaction_status
-        return TransactionStatus.INTRANS if status == TransactionStatus.IDLE else status
+        if status == TransactionStatus.IDLE and self._managed.deferred_begin is not None:
+            return TransactionStatus.INTRANS
+        return status
 
 
 class DeferringConnection:

@@ -309,6 +309,18 @@ async def test_unused_connection_of_engine_sends_nothing_and_is_reused(engine_cl
         assert [row async for row in rows] == [(1,)]
 
 
+@pytest.mark.parametrize("has_statement", [False, True])
+async def test_info_of_engine_shows_no_transaction_after_the_end(engine_client, has_statement):
+    async def get_info(connection):
+        info = connection.info
+        if has_statement:
+            await resolve(connection.execute(TAKE))
+        return info
+
+    info = await engine_client.run(get_info)
+    assert info.transaction_status is TransactionStatus.IDLE
+
+
 async def test_client_cursor_sends_first_statement_with_begin(client, proxy):
     await client.run(lambda connection: resolve(take_by_client_cursor(connection)))
     assert any(b"BEGIN" in request and b"UPDATE account" in request for request in proxy.requests)
