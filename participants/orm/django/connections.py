@@ -667,6 +667,9 @@ class _Block:
             self.branch = branch
             self._database = database
             self._is_taken = True
+            if was_watching:  # the function may already hold the driver's cursors
+                with connection.wrap_database_errors:
+                    branch.ensure_begun()
         except Exception as error:
             if self.branch is None:  # an abort may be for a dead connection, unnoticed by Django
                 self._is_lost |= self._is_taken and (

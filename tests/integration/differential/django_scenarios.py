@@ -442,6 +442,16 @@ def first_statement_is_on_the_drivers_connection(run):
     run.call(lambda: (connection.is_usable(), connection.connection is driver_connection))
 
 
+@program("alias", only=POSTGRESQL, raises=True)
+def drivers_cursor_streams_after_django_has_opened_one(run):
+    def delete():
+        with connection.connection.cursor() as earlier, connection.cursor():
+            run.note(len(list(earlier.stream("DELETE FROM item RETURNING id"))))
+
+    connection.ensure_connection()
+    run.call(lambda: (delete(), refuse()))
+
+
 @program("alias", raises=True)
 def atomic_request_uses_the_drivers_connection(run):
     request(lambda: (quantities(), run.call(lambda: (insert_through_driver("pin"), refuse()))))
