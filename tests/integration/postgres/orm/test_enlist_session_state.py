@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 
 import pytest
 from psycopg import sql
@@ -106,6 +108,41 @@ def test_tenant_is_kept_when_pgbouncer_changes_the_backend(database, driver):
             engine.dispose()
     finally:
         pooler.close()
+
+
+REWRITING_LISTENER = """
+import sys
+from sqlalchemy import Engine, NullPool, create_engine, event, text
+from sqlalchemy.orm import Session
+from syncpoint import Coordinator
+from syncpoint.postgres import PostgreSQL
+
+engine = create_engine(sys.argv[1], poolclass=NullPool)
+accounts = PostgreSQL("accounts", engine)
+coordinator = Coordinator("memory:", cluster="shop", participants=[accounts])
+
+@event.listens_for(Engine, "before_cursor_execute", retval=True)
+def select_tenant(connection, cursor, statement, parameters, *_):
+    if statement == "SELECT 1":
+        statement += ", set_config('app.tenant', 'acme', true)"
+    return statement, parameters
+
+coordinator.blocking.open()
+try:
+    with Session(engine) as session:
+        session.execute(text("SELECT 1"))
+        with coordinator.blocking.transaction():
+            accounts.blocking.enlist(session)
+            print(session.scalar(text("SELECT current_setting('app.tenant', true)")))
+finally:
+    coordinator.blocking.close()
+"""
+
+
+def test_tenant_is_kept_if_listener_from_before_the_opening_adds_it_to_a_statement(database):
+    command = [sys.executable, "-c", REWRITING_LISTENER, sqlalchemy_url(database)]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.stdout.strip() == "acme", result.stderr
 
 
 def test_statement_history_is_bounded_and_keeps_no_values(database, monkeypatch):
