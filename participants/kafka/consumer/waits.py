@@ -26,6 +26,7 @@ from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.log.base import DecisionRecord, RecordUnreadable, scan_all_records
 from syncpoint.coordinator.log.directory import read_identities
 from syncpoint.coordinator.model import Branch, TransactionId, parse_transaction_id
+from syncpoint.coordinator.runtime.scheduling import run_together
 
 from ..participant import Kafka
 from ..producer.producer import TRANSACTION_HEADER
@@ -52,6 +53,7 @@ class PartitionWaits:
         self._shared = shared
         self._partition = partition
         self._has_direct_participant = False
+        self._has_read_registered = False
         self._first_offsets: dict[TransactionId, int] = {}
         """The first offset that waits for each commit."""
 
@@ -114,12 +116,22 @@ class PartitionWaits:
     async def _scan_unfinished(self) -> list[DecisionRecord]:
         engine = self._get_engine()
         if not self._has_direct_participant:
-            cluster = await self._kafka._connect_cluster()
-            if cluster.identity not in await self._shared.read(_read_identities, engine):
+            if not await self._finds_direct_participant(engine):
                 return []
             self._has_direct_participant = True
         records = scan_all_records(engine.log)
         return [record async for record in records if isinstance(record, DecisionRecord)]
+
+    async def _finds_direct_participant(self, engine: TransactionEngine) -> bool:
+        cluster = await self._kafka._connect_cluster()
+        if self._has_read_registered:
+            return cluster.identity in await self._shared.read(_read_identities, engine)
+        # Only resources that predate the directory are missing from it, so one read finds them all.
+        listed, registered = await run_together(
+            self._shared.read(_read_identities, engine), self._shared.read(_read_registered, engine)
+        )
+        self._has_read_registered = True
+        return cluster.identity in listed | registered
 
     async def _find_ranges(self, commit: DecisionRecord) -> list[WrittenRange]:
         return [
@@ -142,6 +154,10 @@ class PartitionWaits:
 async def _read_identities(engine: TransactionEngine) -> set[str]:
     """Take the engine, since an application's own log need not be hashable."""
     return await read_identities(engine.log)
+
+
+async def _read_registered(engine: TransactionEngine) -> set[str]:
+    return {resource.identity for resource in await engine.log.resources()}
 
 
 def _parse_header(record: ConsumerRecord) -> TransactionId | None:

@@ -7,6 +7,7 @@ import asyncio
 import pytest
 from aiokafka import ConsumerRecord, TopicPartition
 
+from syncpoint.coordinator.log.directory import read_entry
 from syncpoint.participants.kafka.consumer.shared_reads import SharedReads
 from syncpoint.participants.kafka.consumer.waits import PartitionWaits
 from syncpoint.testing import Memory
@@ -26,8 +27,8 @@ class StalledMemory(Memory):
         return await super().commit(branch)
 
 
-@pytest.mark.parametrize("registration", ["current", "replaced"])
-async def test_record_waits_for_a_sender_that_started_later(service, orders, registration):
+@pytest.mark.parametrize("registration", ["current", "replaced", "without directory"])
+async def test_record_waits_for_a_sender_without_an_outbox(service, orders, registration):
     get_engine = service.coordinator._require_engine
     log = get_engine().log
     partition = TopicPartition(orders.topic, 0)
@@ -45,6 +46,11 @@ async def test_record_waits_for_a_sender_that_started_later(service, orders, reg
     async with web, asyncio.timeout(PATIENCE), asyncio.TaskGroup() as tasks:
         if registration == "replaced":
             await log.register("direct", "kafka-outbox:shop", 0)
+        elif registration == "without directory":  # the consumer opens an old log
+            entry = await read_entry(log, "direct")
+            entry.resources.clear()
+            assert await entry.store(log)
+            waits = PartitionWaits(get_engine, service.events, SharedReads(), partition)
         tasks.create_task(send())
         try:
             await stock.is_committing.wait()
