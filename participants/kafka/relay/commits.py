@@ -32,10 +32,11 @@ class RoundCommitter:
     def fills_log(self) -> bool:
         """True if each round leaves a key in a replicated log, whose space may be scarce."""
         log = self._coordinator._require_engine().log
-        return self._is_keyed and log.location is not None and log.home is None
+        return self.is_keyed and log.location is not None and log.home is None
 
     @property
-    def _is_keyed(self) -> bool:
+    def is_keyed(self) -> bool:
+        """True if the database cannot prepare, so that each round leaves a key in the log."""
         database = self._outbox.database
         return isinstance(database, OptionalPrepare) and not database.can_prepare
 
@@ -53,7 +54,7 @@ class RoundCommitter:
 
     async def begin(self, connection: Any, rows: Sequence[OutboxRow], send: SendRows) -> RelayRound:
         """Begin a round for these rows. No other round may be unfinished."""
-        if self._is_keyed:
+        if self.is_keyed:
             batch = await self._batches.create(connection, rows)
             return RelayRound(rows, partial(self._finish_keyed, batch, send))
         parameters = {"participant": self._outbox.name, "ids": [row.id for row in rows]}

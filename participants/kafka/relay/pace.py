@@ -16,6 +16,9 @@ from ..config import SINGLE_USE_ROUND_INTERVAL
 ROUND_INTERVAL = 0.15
 """The longest default interval where rounds reuse their transactional ids."""
 DIRECT_ROUND_INTERVAL = 0.065
+MIN_KEYED_INTERVAL = 0.05
+"""The shortest default interval where each round leaves an idempotency key in the log. A key takes
+about 1.5 kB in PostgreSQL, so this limits a day's keys to about 2.6 GB."""
 CPU_SHARE = 1 / 3
 """The part of its thread's time that passes in a relay's partial rounds."""
 DIRECT_CPU_SHARE = 0.15
@@ -38,6 +41,7 @@ class RoundPace:
         """When the next round would start, if the earlier ones had been evenly spaced."""
         self._cpu_share: float | None = None
         """Set while the latest round's cost may still shorten its interval."""
+        self._min_interval = 0.0
 
     def seconds_to_wait(self, now: float) -> float:
         """Return the time until a partial round may start, or 0."""
@@ -48,12 +52,19 @@ class RoundPace:
         return now >= self._due_at
 
     def try_start(
-        self, now: float, *, reuses_ids: bool, fills_log: bool = False, is_direct: bool = False
+        self,
+        now: float,
+        *,
+        reuses_ids: bool,
+        is_keyed: bool = False,
+        fills_log: bool = False,
+        is_direct: bool = False,
     ) -> bool:
         """Count a round that starts now, or return False if it is too early for one.
 
         A round that leaves an id in the brokers or `fills_log` keeps the longest interval, because
-        its cost is the servers' memory.
+        its cost is the servers' memory. In other logs, a key costs disk space, so a round that
+        `is_keyed` keeps `MIN_KEYED_INTERVAL`.
         """
         default = ROUND_INTERVAL if reuses_ids else SINGLE_USE_ROUND_INTERVAL
         share = CPU_SHARE
@@ -67,10 +78,12 @@ class RoundPace:
             return False
         self._due_at = max(self._due_at, now) + self.max_interval
         self._cpu_share = share if self._is_default and reuses_ids and not fills_log else None
+        self._min_interval = MIN_KEYED_INTERVAL if is_keyed else 0.0
         return True
 
     def note_cost(self, cpu_seconds: float) -> None:
         """Shorten the interval of the round that has just succeeded, if it was cheap."""
         share, self._cpu_share = self._cpu_share, None
         if share is not None:
-            self._due_at -= max(0.0, self.max_interval - cpu_seconds / share)
+            interval = max(self._min_interval, cpu_seconds / share)
+            self._due_at -= max(0.0, self.max_interval - interval)

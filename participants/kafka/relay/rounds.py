@@ -476,9 +476,12 @@ class Relay:
             return False
         manager = await self._kafka._connected_manager()
         reuses_ids = await manager.id_pool.is_available()
-        now = asyncio.get_running_loop().time()
-        fills_log = self._committer.fills_log
-        return not self._pace.try_start(now, reuses_ids=reuses_ids, fills_log=fills_log)
+        return not self._pace.try_start(
+            asyncio.get_running_loop().time(),
+            reuses_ids=reuses_ids,
+            is_keyed=self._committer.is_keyed,
+            fills_log=self._committer.fills_log,
+        )
 
     async def _fetch_next(self, connection: Any, rows_max: int) -> list[OutboxRow]:
         """Return the first unblocked rows, or else an earlier blocked row that is due, alone."""

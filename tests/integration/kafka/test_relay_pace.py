@@ -13,6 +13,18 @@ from tests.support.participants.kafka.outbox import Shop, create_outbox_table
 pytestmark = pytest.mark.kafka4
 
 
+async def poll_after_five_records(shop, topic):
+    """Poll once after each record, and return the number of published rows."""
+    relay = shop.relay(rows_max=100)
+    relay._is_polling = True  # the test polls
+    published = 0
+    async with shop.coordinator:
+        for number in range(5):
+            await shop.send(topic, [("key", number)])
+            published += await relay._poll(is_woken=True)
+    return published
+
+
 @pytest.mark.parametrize(
     ("kind", "store", "expected"),
     [
@@ -35,11 +47,17 @@ async def test_pace_follows_the_cost_unless_keys_fill_a_replicated_log(
     }
     url = create_outbox_table(stock_database if kind == "keyed" else database)
     shop = Shop(url, broker.bootstrap_servers, log=logs[store])
-    relay = shop.relay(rows_max=100)
-    relay._is_polling = True  # the test polls
-    published = 0
-    async with shop.coordinator:
-        for number in range(5):
-            await shop.send(topic, [("key", number)])
-            published += await relay._poll(is_woken=True)
-    assert published == expected
+    assert await poll_after_five_records(shop, topic) == expected
+
+
+@pytest.mark.parametrize(("kind", "expected"), [("keyed", pace.MAX_BURST_ROUNDS), ("two-phase", 5)])
+async def test_pace_limits_the_rate_of_keys_however_cheap_the_rounds(
+    database, stock_database, broker, topic, monkeypatch, kind, expected
+):
+    monkeypatch.setattr(pace, "ROUND_INTERVAL", 3600)
+    monkeypatch.setattr(pace, "MIN_KEYED_INTERVAL", 3600)
+    monkeypatch.setattr(pace, "CPU_SHARE", inf)
+    url = create_outbox_table(stock_database if kind == "keyed" else database)
+    log = f"{stock_database}?schema=log_{secrets.token_hex(4)}"
+    shop = Shop(url, broker.bootstrap_servers, log=log)
+    assert await poll_after_five_records(shop, topic) == expected

@@ -65,9 +65,21 @@ def test_pace_limits_rounds_of_a_busy_minute_but_not_sparse_ones(interval, reuse
         (None, {"is_direct": True}, 0.02, 0.065),
         (None, {"reuses_ids": False}, 0.01, 1),
         (None, {"fills_log": True}, 0.01, 0.15),
+        (None, {"is_keyed": True}, 0.004, 0.05),
+        (None, {"is_keyed": True}, 0.03, 0.03 / CPU_SHARE),
         (0.12, {}, 0.01, 0.12),
     ],
-    ids=["cheap", "costly", "cheap direct", "costly direct", "new ids", "keys", "own interval"],
+    ids=[
+        "cheap",
+        "costly",
+        "cheap direct",
+        "costly direct",
+        "new ids",
+        "replicated keys",
+        "cheap keyed",
+        "costly keyed",
+        "own interval",
+    ],
 )
 @virtual_clock
 async def test_relay_spaces_rounds_by_their_cpu_time(monkeypatch, interval, kind, cost, expected):
