@@ -18,7 +18,7 @@ from tests.support.waiting import until
 
 async def test_readme_row_and_record_commit_together(stock_server, broker, topic, tmp_path) -> None:
     readme = (ROOT / "README.md").read_text()
-    _, code, _, _ = blocks(readme, "python")
+    _, code, *_ = blocks(readme, "python")
     _, commands = blocks(readme, "sh")
     create, work = (line.partition("  # ")[0] for line in commands.splitlines())
     url = new_database(stock_server)

@@ -33,7 +33,7 @@ asyncio.run(main())
 
 def test_readme_saga_calls_another_service(postgres_server, tmp_path) -> None:
     log = new_database(postgres_server)
-    _, _, saga, call = blocks(README.read_text(), "python")
+    _, _, saga, call, *_ = blocks(README.read_text(), "python")
     saga = saga.replace("sqlite:///sagas.db", log)
     (tmp_path / "order.py").write_text(saga.replace("asyncio.run(main())", call + SEND_SAMPLE))
     (tmp_path / "shipping.py").write_text(SHIPPING)

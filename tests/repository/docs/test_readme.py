@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.howto.page import blocks
+from tests.integration.howto.page import blocks, guide
 
 ROOT = Path(__file__).parents[3]
 PAGES = (
@@ -26,13 +26,19 @@ PAGES = (
 
 def test_readme_saga_prints_documented_output(tmp_path: Path) -> None:
     readme = (ROOT / "README.md").read_text()
-    _, _, saga, _ = blocks(readme, "python")
+    _, _, saga, *_ = blocks(readme, "python")
     (tmp_path / "order.py").write_text(saga)
     result = subprocess.run(
         [sys.executable, "order.py"], cwd=tmp_path, capture_output=True, text=True, check=False
     )
     assert result.returncode == 0, result.stderr
     assert [result.stdout] == blocks(readme, "text")
+
+
+def test_readme_django_example_is_from_the_tested_guide() -> None:
+    *_, settings, view = blocks((ROOT / "README.md").read_text(), "python")
+    assert "syncpoint.django" in settings and settings in guide("django")
+    assert "enqueue" in view and view in guide("django")
 
 
 @pytest.mark.parametrize("name", PAGES)
