@@ -85,6 +85,30 @@ async def test_retriable_example_outlasts_mail_outage(shop_example) -> None:
     mailer.send.assert_awaited_with("ada", "You paid 4200 cents")
 
 
+async def test_apology_example_follows_the_other_compensations(shop_example, capsys) -> None:
+    shop_example["mailer"] = AsyncMock(**{"send.side_effect": print})
+    run_example("guides/sagas.md", "def order_with_apology", shop_example)
+    async with shop_example["coordinator"]:
+        await shop_example["order_with_apology"]("chair", "valid", "ada")
+        order = await shop_example["order_with_apology"].enqueue("table", "expired", "bob")
+        with pytest.raises(SagaCompensated):
+            await order.result()
+    assert capsys.readouterr().out.splitlines() == [
+        "reserve chair",
+        "reserve table",
+        "release reservation of table",
+        "bob Your order was cancelled",
+    ]
+
+
+async def test_methods_example_runs_on_the_registered_object(shop_example) -> None:
+    mailer = shop_example["mailer"] = AsyncMock()
+    run_example("guides/sagas.md", "sagas.register(", shop_example)
+    async with shop_example["coordinator"]:
+        await (await shop_example["notifications"].sign_up.enqueue("ada")).result()
+    mailer.send.assert_awaited_once_with("ada", "Welcome")
+
+
 async def test_states_example_describes_outcomes(shop_example) -> None:
     run_example("guides/sagas.md", "def describe_order", shop_example)
     async with shop_example["coordinator"]:
