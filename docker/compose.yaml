@@ -136,7 +136,7 @@ services:
       KAFKA_TRANSACTION_STATE_LOG_REPLICATION_FACTOR: 1
       KAFKA_TRANSACTION_STATE_LOG_MIN_ISR: 1
       # Prepared transactions wait for their decision, however long
-      # (docs/guides/kafka-without-outbox.md).
+      # (docs/reference/kafka-without-outbox.md).
       KAFKA_TRANSACTION_MAX_TIMEOUT_MS: 2147483647
     ports: ["127.0.0.1:19092:19092"]
     volumes: ["kafka:/var/lib/kafka/data"]

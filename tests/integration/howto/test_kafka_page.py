@@ -30,14 +30,16 @@ from tests.support.servers.schema_registry import encode_order, schema_registry
 from tests.support.waiting import until
 
 TEXT = page.guide("kafka")
-SHOP, RELAY, OWN_TRANSACTION, SASL, PARTITIONER = page.blocks(TEXT, "python")
-_, ORDERED = page.blocks(page.reference("sending"), "python")
-[PREPARED] = page.blocks(page.guide("kafka-without-outbox"), "python")
-HANDLER, LIFESPAN = page.blocks(page.guide("consuming"), "python")
-AVRO, ASYNC_AVRO = page.blocks(page.reference("consumers"), "python")
-CREATE_TABLES, WORKER = page.blocks(page.guide("consuming"), "sh")[0].splitlines()
-OUTBOX_COMMANDS, ACLS = page.blocks(TEXT, "sh")
-CHECK, RECOVERY = page.blocks((page.DOCS / "operations/kafka.md").read_text("utf-8"), "sh")
+OPERATIONS = (page.DOCS / "operations/kafka.md").read_text("utf-8")
+SHOP, OWN_TRANSACTION = page.blocks(TEXT, "python")
+SASL, RELAY = page.blocks(OPERATIONS, "python")
+_, PARTITIONER, ORDERED = page.blocks(page.reference("sending"), "python")
+[PREPARED] = page.blocks(page.reference("kafka-without-outbox"), "python")
+[HANDLER] = page.blocks(page.guide("consuming"), "python")
+LIFESPAN, AVRO, ASYNC_AVRO = page.blocks(page.reference("consumers"), "python")
+[COMMANDS] = page.blocks(page.guide("consuming"), "sh")
+CREATE_TABLES, WORKER = COMMANDS.splitlines()
+CHECK, ACLS, OUTBOX_COMMANDS, RECOVERY = page.blocks(OPERATIONS, "sh")
 OUTBOX = 'events = Kafka("events", servers, outbox=ledger)\n'
 ENTRIES = "SELECT account, amount FROM entry"
 BACKLOG = "SELECT 1 FROM syncpoint_outbox"
@@ -113,6 +115,10 @@ async def test_avro_record_outlasts_registry_outage(
             await until(lambda: ("44", None) in query(second_database, ENTRIES))
     assert sorted(query(second_database, ENTRIES)) == [("42", None), ("44", None)]
     assert query(second_database, "SELECT record_offset FROM syncpoint_dead_letter") == [(1,)]
+
+
+def test_both_guides_start_the_same_worker():
+    assert page.blocks(TEXT, "sh") == [COMMANDS]
 
 
 async def test_handler_is_run_by_worker(load_shop, second_database, broker, topic, tmp_path):

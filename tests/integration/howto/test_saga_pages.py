@@ -129,7 +129,8 @@ async def test_states_example_describes_parked_order(shop_example) -> None:
 
 
 async def test_deploy_examples_pass_replay_check(tmp_path: Path) -> None:
-    read = partial(read_example, "guides/saga-deploys.md")
+    read_guide = partial(read_example, "guides/saga-deploys.md")
+    read_reference = partial(read_example, "reference/replay.md")
     log = write_config(tmp_path)
     module = tmp_path / "shop/orders.py"
     module.parent.mkdir()
@@ -149,13 +150,13 @@ async def test_deploy_examples_pass_replay_check(tmp_path: Path) -> None:
 
         await until(are_both_waiting)
 
-    code = read("python", "def look_up_price") + read("python", "def quote_later")
+    code = read_guide("python", "def look_up_price") + read_reference("python", "def quote_later")
     code += AWAITS_APPROVAL.format(step="look_up_price")
     for precaution, mistake in (('name="fetch_price", ', ""), ("else 7", "else 3")):
         with pytest.raises(AssertionError, match="cannot continue"):
             await assert_replays(deploy(code.replace(precaution, mistake))["coordinator"])
     assert (await assert_replays(deploy(code)["coordinator"])).checked == 2
-    for command in (read("sh", "coordinator\n") + read("sh", "export")).splitlines():
+    for command in (read_guide("sh", "replay") + read_reference("sh", "export")).splitlines():
         run_command(tmp_path, command)
 
 
@@ -226,7 +227,7 @@ async def test_barrier_example_takes_stock_and_puts_it_back(database: str) -> No
     coordinator = Coordinator("memory:", cluster="page", participants=[stock])
     sagas = Sagas(coordinator)
     names = {"sagas": sagas, "stock": stock, "psycopg": psycopg, "STOCK_URL": database}
-    run_example("guides/sagas.md", "barrier=", names)
+    run_example("reference/sagas.md", "barrier=", names)
     take: Any = names["take"]
 
     @sagas.saga(errors=(ValueError,))
@@ -271,8 +272,8 @@ async def test_lra_example_keeps_only_the_order_in_stock(database: str, tmp_path
         names["COORDINATOR_URL"] = f"{url}/lra-coordinator"
         names["STOCK_URL"] = await stack.enter_async_context(serving(stock)) + "/stock"
         names["ORDERS_URL"] = await stack.enter_async_context(serving(app))
-        run_example("guides/lra.md", "lra.Participant", names)
-        run_example("guides/lra.md", "@orders.complete", names)
+        run_example("reference/lra.md", "lra.Participant", names)
+        run_example("reference/lra.md", "@orders.complete", names)
         async with names["http"], httpx.AsyncClient(timeout=60) as client:
             for sku, status in (("chair", 200), ("table", 500)):
                 response = await client.post(f"{names['ORDERS_URL']}/orders", params={"sku": sku})
@@ -283,7 +284,7 @@ async def test_lra_example_keeps_only_the_order_in_stock(database: str, tmp_path
 
 
 async def test_lra_configuration_allows_only_listed_callbacks(tmp_path: Path) -> None:
-    write_config(tmp_path, read_example("guides/lra.md", "toml", "open_lra"))
+    write_config(tmp_path, read_example("reference/lra.md", "toml", "open_lra"))
     serve = load_serve(tmp_path / "syncpoint.toml")
     async with lra_coordinator(
         tmp_path, is_open=serve.open_lra, callbacks=serve.lra_callbacks
@@ -305,7 +306,8 @@ async def test_skip_example_ends_action_without_second_participant(tmp_path: Pat
         for name in ("stock", "gone"):
             await daemon.join(action, shop.link(name, "compensate"))
         assert await daemon.cancel(action) == "Cancelling"
-        command = read_example("guides/lra.md", "sh", "skip").replace("ID", extract_lra_id(action))
+        example = read_example("reference/lra.md", "sh", "skip")
+        command = example.replace("ID", extract_lra_id(action))
         await asyncio.to_thread(run_command, tmp_path, command)
         assert await daemon.cancel(action) == "FailedToCancel"
         assert (await daemon.put(f"{action}/close")).status_code == 404
@@ -322,7 +324,7 @@ async def test_curl_example_tries_and_confirms(tmp_path: Path) -> None:
         variables = {"COORDINATOR": f"{url}/lra-coordinator", "STOCK": f"{stock_url}/stock"}
         await asyncio.to_thread(
             subprocess.run,
-            ["sh", "-ec", read_example("guides/lra.md", "sh", "curl")],
+            ["sh", "-ec", read_example("reference/lra.md", "sh", "curl")],
             env=os.environ | variables | {"no_proxy": "127.0.0.1"},
             capture_output=True,
             check=True,

@@ -20,12 +20,13 @@ from syncpoint.participants.postgres.sql import saga_outbox_table
 from syncpoint.postgres import PostgreSQL
 from syncpoint.saga.journal.schedules import Schedule
 from syncpoint.testing import saga_clock
-from tests.integration.howto.page import guide
+from tests.integration.howto.page import guide, reference
 from tests.integration.howto.saga_examples import export_new_log, read_example, run_example
 from tests.support.servers.postgres import query
 from tests.support.waiting import PATIENCE, until_blocking
 
 PAGE = "guides/saga-workers.md"
+REFERENCE = "reference/workers.md"
 SEND_INVOICES = """
 from datetime import date
 
@@ -62,7 +63,7 @@ def test_worker_runs_sagas_of_client_command_and_schedule() -> None:
     with subprocess.Popen(shlex.split(read_example(PAGE, "sh", "syncpoint worker"))) as worker:
         try:
             assert run_shell("python client.py") == "shipped chair\n"
-            run_shell(read_example(PAGE, "sh", "sagas start"))
+            run_shell(read_example(REFERENCE, "sh", "sagas start"))
             until_blocking(lambda: "nightly" in run_shell(list_schedules))
             for action in actions:
                 run_shell(action)
@@ -105,7 +106,7 @@ async def test_priority_example_is_first_in_the_queue() -> None:
         pass
 
     names["place_order"] = place_order
-    run_example(PAGE, "def order_express", names)
+    run_example(REFERENCE, "def order_express", names)
     async with names["coordinator"]:
         await place_order.with_id("ordinary").enqueue("lamp")
         await names["order_express"]("express", "desk")
@@ -142,15 +143,14 @@ async def test_transaction_example_starts_saga_only_with_its_row(database: str) 
 
 def test_capacity_example_sets_concurrency() -> None:
     names: dict[str, Any] = {"os": os}
-    run_example(PAGE, "saga_concurrency=", names)
+    run_example(REFERENCE, "saga_concurrency=", names)
     assert names["coordinator"].settings.saga_concurrency == 50
 
 
 def test_daylight_saving_table_matches_schedule() -> None:
-    page = guide("saga-workers")
-    [(cron, zone)] = re.findall(r'cron="(.*?)", timezone="(.*?)"', page)
+    [(cron, zone)] = re.findall(r'cron="(.*?)", timezone="(.*?)"', guide("saga-workers"))
     schedule = Schedule(cron, zone)
-    rows = re.findall(r"^\| ([\d-]{10}) \|.*\| (.*) \|$", page, re.MULTILINE)
+    rows = re.findall(r"^\| ([\d-]{10}) \|.*\| (.*) \|$", reference("workers"), re.MULTILINE)
     assert len(rows) == 3
     for night, start in rows:
         midnight = datetime.fromisoformat(night).replace(tzinfo=schedule.zone)

@@ -23,7 +23,7 @@ from tests.support.waiting import until
 GUIDE = (DOCS / "guides/sagas.md").read_text("utf-8")
 FIRST = read_example("guides/sagas.md", "python", "def place_order")
 LATER = read_example("guides/sagas.md", "python", "def start_order")
-DEFAULTS = read_example("guides/sagas.md", "python", "timeout=20")
+DEFAULTS = read_example("reference/sagas.md", "python", "timeout=20")
 UNKNOWN = read_example("guides/sagas.md", "python", "def cancel_booking")
 PARALLEL = read_example("guides/sagas.md", "python", "def quote")
 EVENTS = read_example("guides/sagas.md", "python", "def webhook")
@@ -31,7 +31,7 @@ SYNC = read_example("guides/sagas.md", "python", "def count_later")
 [PRINTED] = blocks(GUIDE, "")
 VERSIONED = read_example("guides/saga-deploys.md", "python", "def quote_with_gift")
 CONTEXT = read_example("reference/sagas.md", "python", "context_variable(")
-CHILD = read_example("reference/sagas.md", "python", "def recall")
+CHILD = read_example("reference/child-sagas.md", "python", "def recall")
 
 
 def run(block: str, names: dict[str, Any]) -> None:

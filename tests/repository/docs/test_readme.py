@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.howto.page import blocks, guide
+from tests.repository.docs.pages import pages
 
 ROOT = Path(__file__).parents[3]
 PAGES = (
@@ -39,6 +40,12 @@ def test_readme_django_example_is_from_the_tested_guide() -> None:
     *_, settings, view = blocks((ROOT / "README.md").read_text(), "python")
     assert "syncpoint.django" in settings and settings in guide("django")
     assert "enqueue" in view and view in guide("django")
+
+
+def test_readme_lists_every_page() -> None:
+    table = (ROOT / "README.md").read_text().partition("\n## Documentation\n")[2]
+    expected = [page for page in pages() if not page.startswith("reference/api/syncpoint")]
+    assert [page for page in expected if f"(docs/{page})" not in table] == []
 
 
 @pytest.mark.parametrize("name", PAGES)

@@ -57,7 +57,7 @@ def _replace_database(code: str, name: str, replacement: str) -> str:
 
 def _add_relay(code: str) -> str:
     """Use the lifespan that runs the relay, so that each fault of the shop also affects one."""
-    blocks = page.blocks(page.guide("consuming"), "python")
+    blocks = page.blocks(page.reference("consumers"), "python")
     (lifespan,) = (block for block in blocks if "RUN_KAFKA" in block)
     line = "app = FastAPI(lifespan=lifespan)"
     return _replace_line(code, line, f"{lifespan}\n{line}")

@@ -207,7 +207,7 @@ async def test_operator_retry_ends_wait(coordinator, sagas, is_transactional):
         assert engine.clock.now_ms() - started_ms < 3_000_000
 
 
-async def test_guide_example_passes_on_header(coordinator, sagas):
+async def test_reference_example_passes_on_header(coordinator, sagas):
     requests = []
 
     def respond(request):
@@ -215,8 +215,8 @@ async def test_guide_example_passes_on_header(coordinator, sagas):
         when = format_datetime(datetime(2999, 1, 1, tzinfo=UTC), usegmt=True)
         return httpx.Response(429 if len(requests) == 1 else 200, headers={"Retry-After": when})
 
-    guide = (DOCS / "guides/sagas.md").read_text("utf-8")
-    [example] = [block for block in blocks(guide, "python") if "retry_after" in block]
+    page = (DOCS / "reference/sagas.md").read_text("utf-8")
+    [example] = [block for block in blocks(page, "python") if "retry_after" in block]
     async with httpx.AsyncClient(
         base_url="http://127.0.0.1", transport=httpx.MockTransport(respond)
     ) as client:
