@@ -48,6 +48,11 @@ def is_consequence(error):
     return CONSEQUENCES.search(f"{type(error).__name__}: {error}") is not None
 
 
+def reports_failed_transaction(error):
+    """Return True if PostgreSQL has rejected a statement because an earlier one had failed."""
+    return "current transaction is aborted" in str(error)
+
+
 def summarize(error):
     """Return the type and the start of the message, without the parts that vary between runs."""
     message = str(error).partition("\n")[0]

@@ -244,6 +244,12 @@ class Frame:
                 self.fail_flush(handle)
             elif flushed and handle.has_savepoint and isinstance(error, ConfigurationError):
                 self.fail_flush(handle)  # in this mode, a failed flush undoes only its session
+            elif (
+                flushed
+                and self.is_in_savepoint(handle)
+                and errors.reports_failed_transaction(error)
+            ):
+                self.fail_flush(handle)
             elif not (may_fail and errors.is_planned(error)):
                 self.interrupt(handle, flushed, Undecided.FAILED_SESSION)
             raise
@@ -276,6 +282,9 @@ class Frame:
         for effect in flushed:
             if Circumstance.EARLY in effect.circumstances:
                 effect.may_commit_alone = effect.undecided is not None
+
+    def is_in_savepoint(self, handle):
+        return any(each.handle is handle for each in self.savepoints)
 
     def fail_flush(self, handle):
         """Roll back the session's innermost transaction, as SQLAlchemy does."""
@@ -632,7 +641,7 @@ class Frame:
                 yield
         except BaseException as error:
             savepoint.is_rolled_back = has_begun
-            if savepoint.has_returned and "current transaction is aborted" in str(error):
+            if savepoint.has_returned and errors.reports_failed_transaction(error):
                 # SQLAlchemy sends no ROLLBACK TO after a failed RELEASE, so nothing can commit.
                 self.model.grounds.add(Ground.SAVEPOINT)
             is_cancelled = not isinstance(error, Exception)
