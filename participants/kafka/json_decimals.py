@@ -1,7 +1,8 @@
 """Keep the digits of a JSON number that Pydantic would read into a `Decimal` by way of a float.
 
 Pydantic reads a string exactly, so such a number is quoted first. The type decides where, because
-an equal number in an untyped field must stay a number.
+an equal number in an untyped field must stay a number. Where a union allows both, only the result
+shows which one Pydantic has chosen.
 """
 
 from __future__ import annotations
@@ -19,6 +20,8 @@ import msgspec
 from syncpoint.coordinator.values import records
 from syncpoint.coordinator.values.hints import UnionMember, describe, field_annotations
 
+from .json_parts import walk
+
 _MAY_BE_ROUNDED = re.compile(rb"[:,\[]\s*-?(?:[\d.]{17}|[\d.]+[eE][+-]?\d{3})")
 
 Path = tuple[str | int, ...]
@@ -26,24 +29,45 @@ Reader = tuple[Path, object]
 """A position below a node, and an annotation by which it may be read."""
 
 
-def quote_long_decimals(data: bytes, value_type: object) -> bytes:
-    """Return the document with a string for each long number that is read as a `Decimal`."""
+def quote_long_decimals(data: bytes, value_type: object) -> tuple[bytes, set[Decimal]]:
+    """Quote each long number that is read as a `Decimal`.
+
+    Returns:
+        The document, and the rounded values of the long numbers that are only possibly read so.
+    """
+    rounded: set[Decimal] = set()
     if not _MAY_BE_ROUNDED.search(b"[" + data):
-        return data
+        return data, rounded
     try:
         document = json.loads(data.decode(), parse_float=msgspec.Raw, parse_constant=msgspec.Raw)
-        return msgspec.json.encode(_quote(document, [((), value_type)]))
+        return msgspec.json.encode(_quote(document, [((), value_type)], rounded)), rounded
     except ValueError, RecursionError:
-        return data  # the type's own decoder explains the error
+        return data, rounded  # the type's own decoder explains the error
 
 
-def _quote(node: Any, readers: list[Reader]) -> object:
+def reject_rounded(value: object, rounded: set[Decimal]) -> None:
+    """Raise `ValueError` if a decoded value has a `Decimal` that is among the rounded ones."""
+    if not rounded:
+        return
+    for _, _, part in walk([value]):
+        if isinstance(part, Decimal) and part.is_finite() and part in rounded:
+            raise ValueError(
+                "a long number would be rounded, because a union allows both Decimal and another "
+                "type for it: send it as a string, or allow only Decimal there"
+            )
+
+
+def _quote(node: Any, readers: list[Reader], rounded: set[Decimal]) -> object:
     """Quote the numbers in a node that all their possible readers take as a `Decimal`."""
     members = [each for path, annotation in readers if not path for each in _expand(annotation)]
     if isinstance(node, msgspec.Raw | int):
         classes = {member.cls for member in members}
-        if Decimal in classes and not classes & {object, str, float}:
-            return _quote_if_rounded(node, is_integer_allowed=int in classes)
+        if Decimal in classes:
+            quoted = _quote_if_rounded(node, is_integer_allowed=int in classes)
+            if not classes & {object, str, float}:
+                return quoted
+            if isinstance(quoted, str) and _round(quoted) != Decimal(quoted):
+                rounded.add(_round(quoted))
     elif isinstance(node, dict | list):
         parts = [(path, annotation) for path, annotation in readers if path]
         for member in _select_members(node, members):
@@ -53,7 +77,7 @@ def _quote(node: Any, readers: list[Reader]) -> object:
             if _has_path(node, (key,)):
                 by_key.setdefault(key, []).append((tuple(rest), annotation))
         for key, inner in by_key.items():
-            node[key] = _quote(node[key], inner)
+            node[key] = _quote(node[key], inner, rounded)
     return node
 
 
@@ -105,8 +129,12 @@ def _quote_if_rounded(number: msgspec.Raw | int, *, is_integer_allowed: bool) ->
     if isinstance(number, int):
         return number if is_integer_allowed or abs(number) < 2**53 else str(number)
     text = bytes(number).decode()
-    is_exact = text == "NaN" or Decimal(repr(float(text))) == Decimal(text)
+    is_exact = text == "NaN" or _round(text) == Decimal(text)
     return number if is_exact else text
+
+
+def _round(number: str) -> Decimal:
+    return Decimal(repr(float(number)))
 
 
 def _list_parts(node: dict[str, object] | list[object], member: UnionMember) -> Iterator[Reader]:

@@ -13,6 +13,8 @@ from typing import Any
 from syncpoint.coordinator.values import records
 from syncpoint.coordinator.values.hints import UnionMember, field_annotations, reachable_classes
 
+from .json_parts import RecordingIterator
+
 
 def find_omissions(value: object, dumped: object, annotation: object = Any) -> Iterator[str]:
     """Describe each object in `value` whose own class has fields that `dumped` lacks."""
@@ -20,6 +22,8 @@ def find_omissions(value: object, dumped: object, annotation: object = Any) -> I
     if records.is_root_model(cls):
         root = records.pydantic_fields(cls)["root"].annotation
         yield from find_omissions(vars(value)["root"], dumped, root)
+    elif isinstance(value, RecordingIterator):
+        yield from find_omissions(value.items, dumped, annotation)
     elif isinstance(dumped, list) and isinstance(value, list | tuple | set | frozenset | deque):
         for item, part in zip(value, dumped, strict=False):
             yield from find_omissions(item, part, annotation)

@@ -12,6 +12,7 @@ import re
 from collections.abc import Callable, Mapping
 from datetime import date
 from decimal import Decimal
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -28,7 +29,8 @@ from syncpoint.coordinator.values.hints import (
 from syncpoint.coordinator.values.records import is_pydantic
 from syncpoint.coordinator.values.unloaded import encode_loaded
 
-from .json_decimals import quote_long_decimals
+from .json_decimals import quote_long_decimals, reject_rounded
+from .json_parts import RecordingIterator, record_iterators
 from .json_subclasses import dump_as, find_omissions
 
 _NON_FINITE = {"nan": "NaN", "inf": "Infinity", "-inf": "-Infinity"}
@@ -102,12 +104,17 @@ def _convert_unsupported(value: object) -> object:
 
 
 def _dump_model(value: object) -> object:
+    recordings: list[RecordingIterator] = []
+    record_iterators(value, recordings)
     dumped = dump_as(type(value), value)
     if omission := next(find_omissions(value, dumped), None):
         raise _OmittedFields(
             f"{omission}: annotate the field with SerializeAsAny[...] to send everything, or give "
             "an instance of the declared class"
         )
+    for item in (item for recording in recordings for item in recording.items):
+        if is_pydantic(type(item)):  # the search for expired attributes could not reach it before
+            encode_loaded(item, partial(dump_as, type(item)))
     return dumped
 
 
@@ -125,10 +132,13 @@ def create_deserializer(value_type: object) -> Callable[[bytes | None], object]:
     rounds_decimals = Decimal in classes and any(map(is_pydantic, classes))
 
     def deserialize(data: bytes | None) -> object:
+        rounded: set[Decimal] = set()
         if data and rounds_decimals:
-            data = quote_long_decimals(data, value_type)
+            data, rounded = quote_long_decimals(data, value_type)
         try:
-            return decode(b"null" if data is None else data)
+            value = decode(b"null" if data is None else data)
+            reject_rounded(value, rounded)
+            return value
         except ValueError as error:
             reason = plain.explain(error)
         advice = summary = f"the record's value is not a valid {name}"  # a reason can quote it

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import json
 import math
 import subprocess
 import sys
 import traceback
+from collections.abc import Iterable
 from datetime import UTC, datetime
 from decimal import Decimal
 from operator import attrgetter
@@ -150,6 +152,9 @@ def hold(annotation, value):
         (hold(Line, OpenLine(unitPrice=1, Ada=1)), "its extra fields"),
         (pydantic.RootModel[list[Line]]([GIFT]), "note"),
         ({"carts": [Box(hold(Line, GIFT))]}, "note"),
+        (hold(Iterable[Line], [LINE, GIFT]), "note"),
+        (hold(Any, hold(dict[str, Iterable[Iterable[Line]]], {"a": [[GIFT]]})), "note"),
+        (pydantic.RootModel[list[Iterable[Line]]]([[GIFT]]), "note"),
     ],
 )
 def test_json_rejects_a_subclass_whose_fields_would_be_lost(value, lost):
@@ -165,6 +170,9 @@ def test_json_rejects_a_subclass_whose_fields_would_be_lost(value, lost):
         (hold(pydantic.SerializeAsAny[Line], GIFT), True),
         (hold(Line | GiftLine, GIFT), True),
         (hold(Any, GIFT), True),
+        (hold(Iterable[GiftLine], [GIFT]), True),
+        (hold(Iterable[Line], [LINE]), False),
+        (hold(Annotated[Iterable[int], pydantic.Field(exclude=True)], itertools.count()), False),
         (hold(Line, PlainLine(unitPrice=1)), False),
         (hold(Annotated[Line, pydantic.PlainSerializer(lambda line: {"id": 1})], GIFT), False),
         (hold(Annotated[Line, pydantic.Field(exclude=True)], GIFT), False),
@@ -233,6 +241,30 @@ def test_long_number_has_the_type_of_its_own_member_of_a_union(value_type, kind,
     amount = "25.000000000000000001"
     event = create_deserializer(value_type)(f'{{"kind": "{kind}", "amount": {amount}}}'.encode())
     assert dict(event)["amount"] == amount_type(amount)
+
+
+class Reading(pydantic.BaseModel):
+    amount: float
+
+
+@pytest.mark.parametrize(
+    ("value_type", "document"),
+    [
+        (pydantic.RootModel[Decimal | str], "N"),
+        (list[Refund | Reading], '[{"reason": "late", "amount": N}]'),
+    ],
+)
+@pytest.mark.parametrize("amount", ["25.000000000000000001", "1e-400"])
+def test_ambiguous_union_rejects_a_decimal_that_would_be_rounded(value_type, document, amount):
+    deserialize = create_deserializer(value_type)
+    assert "Decimal('25.5')" in repr(deserialize(document.replace("N", "25.5").encode()))
+    with pytest.raises(ValueError, match="send it as a string"):
+        deserialize(document.replace("N", amount).encode())
+
+
+def test_ambiguous_union_accepts_a_long_number_as_a_float():
+    deserialize = create_deserializer(pydantic.RootModel[Decimal | float])
+    assert repr(deserialize(b"25.000000000000000001").root) == "25.0"
 
 
 def test_long_decimal_keeps_its_digits_in_collections():

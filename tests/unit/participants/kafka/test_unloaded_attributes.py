@@ -141,6 +141,15 @@ def test_unloaded_model_is_rejected_until_it_is_refreshed(session, unload, conta
 
 
 @pytest.mark.parametrize("unload", UNLOADERS)
+def test_unloaded_model_in_an_iterable_is_rejected_until_it_is_refreshed(session, unload):
+    row = unload(session)
+    annotation = Iterable[pydantic.InstanceOf[Article]]
+    assert "session.refresh()" in encode_json(wrap_in_field(annotation, [row]), None).reason
+    session.refresh(row)
+    assert b'"title":"chair"' in encode_json(wrap_in_field(annotation, [row]), None)
+
+
+@pytest.mark.parametrize("unload", UNLOADERS)
 @pytest.mark.parametrize("container", ["none", "dataclass", "struct", "model"])
 def test_mapped_dataclass_is_loaded_or_rejected(session, unload, container):
     wrap = CONTAINERS[container]
