@@ -18,6 +18,7 @@ from .failures import (
     describe_failure,
     describe_first_attempt,
     describe_record_failure,
+    is_record_failure,
     name_failure,
 )
 
@@ -187,10 +188,10 @@ class ConsumerReporter:
         place = f"offset {record.offset} of topic {record.topic}, partition {record.partition}"
         self._stopped_at = self._stopped_at or f", at {place}"
         if not any(place in str(note) for note in getattr(error, "__notes__", ())):
-            error.add_note(
-                f"Group {self._group} stopped at {place}. To continue after such records, use "
-                "Consumer(attempts=...)"
-            )
+            note = f"Group {self._group} stopped at {place}"
+            if is_record_failure(error):
+                note += ". To continue after such records, use Consumer(attempts=...)"
+            error.add_note(note)
 
     def note_stored_stop(self) -> None:
         """Note for `report_stop` that the message of the fatal record's error is stored."""

@@ -160,9 +160,20 @@ async def test_run_without_attempts_logs_its_stop(orders, service, caplog, monke
     (message,) = list_errors(caplog)
     assert f"has stopped: {FAILURES[kind]}" in message
     assert place in message and place in raised.value.__notes__[-1]
+    assert "Consumer(attempts=...)" in raised.value.__notes__[-1]
     assert PERSONAL not in caplog.text
     assert orders.read_handled() == [0]
     assert read_failures(orders) == [(1, FAILURES[kind])]
+
+
+async def test_stop_that_attempts_cannot_prevent_does_not_recommend_them(orders, service):
+    async def handle(record):
+        service.coordinator.participant("unknown")
+
+    await orders.produce([0])
+    with pytest.raises(ConfigurationError) as raised:
+        await service.run_until_error(handle, attempts=1)
+    assert raised.value.__notes__[-1].endswith(f"offset 0 of topic {orders.topic}, partition 0")
 
 
 async def test_unlimited_attempts_hold_only_the_failing_partition(broker, stock_database):
