@@ -9,14 +9,14 @@ import itertools
 import socket
 import socketserver
 import threading
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 
 import httpx
 import uvicorn
 from aiokafka import AIOKafkaProducer
 
-from syncpoint import NoSuchSaga, Outcome, Sagas
+from syncpoint import ConfigurationError, NoSuchSaga, Outcome, Sagas
 from syncpoint.coordinator.transaction.context import current
 from syncpoint.http import TransactionMiddleware, WSGITransactionMiddleware
 from syncpoint.kafka import Consumer
@@ -110,6 +110,18 @@ class SagaHost:
         return await handle.result()
 
 
+class Misconfigured(Exception):
+    """Wraps a handler's `ConfigurationError`, which would stop the consumer of later programs."""
+
+
+@contextmanager
+def keep_consuming():
+    try:
+        yield
+    except ConfigurationError as error:
+        raise Misconfigured from error
+
+
 class HandlerHost:
     """A consumer on a real broker, which starts on first use."""
 
@@ -174,15 +186,17 @@ class HandlerHost:
     def _handle(self, record):
         self._report_commit()
         if record.value:
-            self._function()
+            with keep_consuming():
+                self._function()
 
     async def _handle_async(self, record):
         self._report_commit()
         if record.value:
-            await self._function()
+            with keep_consuming():
+                await self._function()
 
     def _give_up(self, _, error):
-        self._failures.append(error)
+        self._failures.append(error.__cause__ if isinstance(error, Misconfigured) else error)
         self._report_commit()
 
     async def _give_up_async(self, record, error):
