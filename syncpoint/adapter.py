@@ -1,4 +1,4 @@
-"""Everything needed to write a participant. See `docs/guides/writing-a-participant.md`.
+"""Everything needed to write a participant. See `docs/reference/writing-a-participant.md`.
 
 An adapter implements `Participant`, and any of the optional protocols. The methods that it offers
 to applications join the current transaction with `require_transaction`. An entry point in the group

@@ -1,7 +1,7 @@
 """A participant that buffers messages, and stores them in SQLite when it prepares.
 
 Consumers read only committed rows, and set `messages` to NULL when they are done with one.
-See docs/guides/writing-a-participant.md.
+See docs/reference/writing-a-participant.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The conformance suite for participant adapters. See `docs/guides/writing-a-participant.md`.
+"""The conformance suite for participant adapters. See `docs/reference/writing-a-participant.md`.
 
 Each check takes a harness for an empty resource, opens its own participants, and raises
 `AssertionError` on failure. It needs no particular test framework.

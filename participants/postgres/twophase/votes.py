@@ -12,7 +12,7 @@ unless the user's own session keeps it for later.
 
 A no vote includes a hint if PostgreSQL cannot prepare the work. A transaction on this
 database alone commits without PREPARE, so the same work succeeds there. A trigger, function or
-library may have done the work without the user's knowledge. See `docs/guides/postgresql.md`.
+library may have done the work without the user's knowledge. See `docs/reference/postgresql.md`.
 
 PostgreSQL also cannot prepare temporary views and functions, UNLISTEN, or CLUSTER and REINDEX of a
 system catalog. A read from a foreign table works if the branch writes nothing; if it calls a remote

@@ -14,7 +14,7 @@ from tests.integration.howto.page import blocks, reference, snippets, split_guid
 from tests.support.coordinator.restricted_role import list_tables
 from tests.support.servers.postgres import new_database, query
 
-_, GUIDE = split_guide("django")
+PUBLISHING, GUIDE = split_guide("django")
 REFERENCE = reference("frameworks")
 
 SETTINGS = """
@@ -101,6 +101,19 @@ with clean_log(coordinator):
 """
 
 
+def build_coordinator_module() -> str:
+    """Return the page's `shop/transactions.py` after its diff, for a project without Kafka."""
+    code = dict(snippets(PUBLISHING))["shop/transactions.py"]
+    [diff] = blocks(GUIDE, "diff")
+    for hunk in diff.split("@@\n"):
+        lines = hunk.splitlines(keepends=True)
+        before = "".join(line[1:] for line in lines if line[0] != "+")
+        after = "".join(line[1:] for line in lines if line[0] != "-")
+        assert before in code
+        code = code.replace(before, after)
+    return re.sub(r".*Kafka.*\n|, events", "", code)
+
+
 class Project:
     """A new Django project with the guide's files."""
 
@@ -116,6 +129,7 @@ class Project:
         self.run(sys.executable, "-m", "django", "startproject", "shop", ".")
         self.append("shop/settings.py", SETTINGS)
         self.append("shop/urls.py", URLS)
+        self.append("shop/transactions.py", build_coordinator_module())
         for name, code in snippets(GUIDE + REFERENCE):
             if name.startswith("shop/"):
                 self.append(name, code)

@@ -1,4 +1,4 @@
-"""The services guide's role for a called service, whose log is in its caller's database."""
+"""The security page's role for a called service, whose log is in its caller's database."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.support.participants.kafka.outbox import UNREACHABLE_BROKER
 from tests.support.servers.postgres import gids, query
 from tests.support.waiting import PATIENCE, until
 
-TEXT = page.guide("services")
+TEXT = (page.DOCS / "operations/security.md").read_text("utf-8")
 [SQL] = page.blocks(TEXT, "sql")
 [COMMAND] = [block for block in page.blocks(TEXT, "sh") if block.startswith("syncpoint schema")]
 APPLICATION = """
@@ -40,7 +40,7 @@ CREATE FUNCTION read_balance() RETURNS integer LANGUAGE sql SECURITY DEFINER
 
 
 class CallerDatabase:
-    """The caller's database with all of its tables, after the guide's steps."""
+    """The caller's database with all of its tables, after the page's steps."""
 
     def __init__(self, server, directory):
         name = f"orders_{secrets.token_hex(4)}"

@@ -35,15 +35,15 @@ def test_framework_commands_and_tables_match_tests() -> None:
         assert line in ACCOUNTS + LEDGER
 
 
+def test_testing_guide_snippets_match_examples() -> None:
+    page.assert_excerpts(page.guide("testing"), EXAMPLES / "testing", ignore=KAFKA_TESTS)
+
+
 @pytest.mark.parametrize(
     ("name", "directory"), [("testing", "testing"), ("writing-a-participant", "spool")]
 )
-def test_guide_snippets_match_example_directory(name: str, directory: str) -> None:
-    page.assert_excerpts(page.guide(name), EXAMPLES / directory, ignore=KAFKA_TESTS)
-
-
-def test_testing_reference_snippets_match_examples() -> None:
-    page.assert_excerpts(page.reference("testing"), EXAMPLES / "testing")
+def test_reference_snippets_match_example_directory(name: str, directory: str) -> None:
+    page.assert_excerpts(page.reference(name), EXAMPLES / directory)
 
 
 def test_testcontainers_fixture_matches_docker_test() -> None:

@@ -1,4 +1,4 @@
-"""The adapter in `examples/spool` works as its guide says."""
+"""The adapter in `examples/spool` works as its page says."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from syncpoint.participants.conformance import binding, opened, prepared
 from syncpoint.testing.conformance import CHECKS, RELEASE_CHECKS, SERVICE_CHECKS, STRICT_CHECKS
 from tests.integration.howto import page
 
-TEXT = page.guide("writing-a-participant")
+TEXT = page.reference("writing-a-participant")
 EXAMPLE = page.DOCS.parent / "examples" / "spool"
 
 

@@ -1,4 +1,4 @@
-"""The plain script of the guides, as a process."""
+"""The plain script of the manual, as a process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The snippets of the guides to transactions, PostgreSQL and locks, on real servers."""
+"""The snippets of the pages on transactions, PostgreSQL and locks, on real servers."""
 
 from __future__ import annotations
 
@@ -47,6 +47,11 @@ class Entry(Base):
 
 def guide_snippets(name: str) -> list[str]:
     return page.blocks(page.guide(name), "python")
+
+
+def topic_snippets(name: str) -> list[str]:
+    """Return the snippets of a guide, and those of the reference page that continues it."""
+    return page.blocks(page.guide(name) + page.reference(name), "python")
 
 
 def execute_snippets(snippets: list[str], names: dict[str, Any]) -> dict[str, Any]:
@@ -114,6 +119,7 @@ async def test_task_group_example_is_atomic(names: dict[str, Any], database: str
 
 
 async def test_labels_reach_the_log(names: dict[str, Any]) -> None:
+    execute_reference(names)
     async with names["coordinator"] as coordinator:
         async with coordinator.transaction() as transaction:
             await names["pay"]("42", account="alice", prices=[3, 4])
@@ -123,11 +129,11 @@ async def test_labels_reach_the_log(names: dict[str, Any]) -> None:
 
 @pytest.fixture
 def define(names: dict[str, Any], second_database: str) -> Define:
-    """A function that executes the PostgreSQL guide's snippet with a given text into `names`."""
-    names.update(url=second_database, Entry=Entry, AsyncSession=AsyncSession)
+    """A function that executes the snippet on PostgreSQL with a given text into `names`."""
+    names.update(Entry=Entry, AsyncSession=AsyncSession)
 
     def execute(text: str) -> None:
-        [snippet] = [each for each in guide_snippets("postgresql") if text in each]
+        [snippet] = [each for each in topic_snippets("postgresql") if text in each]
         execute_snippets([snippet], names)
 
     return execute
@@ -206,8 +212,9 @@ async def test_error_handling_examples_keep_their_writes(
 
 
 async def test_log_in_participant_commits(
-    names: dict[str, Any], define: Define, second_database: str
+    names: dict[str, Any], define: Define, second_database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setenv("SHOP_URL", second_database)
     define("participants=[shop]")
     async with names["coordinator"] as coordinator, coordinator.transaction(key="reset"):
         conn = await names["shop"].connection()
@@ -224,9 +231,10 @@ async def test_locks_guide_snippets_run(
         arguments = [sys.executable, "-m", *shlex.split(command), "--app", "bank:coordinator"]
         return await asyncio.to_thread(subprocess.check_output, arguments, cwd=tmp_path, text=True)
 
-    create, show, free = "".join(page.blocks(page.guide("locks"), "sh")).splitlines()
+    text = page.guide("locks") + page.reference("locks")
+    create, show, free = "".join(page.blocks(text, "sh")).splitlines()
     await run(create)
-    execute_snippets(guide_snippets("locks"), names)
+    execute_snippets(topic_snippets("locks"), names)
     async with names["coordinator"] as coordinator:
         await names["collect_fees"](["alice", "bob"])
         await names["close_account"]("bob")
@@ -280,7 +288,7 @@ async def test_synchronous_function_cannot_join_through_thread(names: dict[str, 
 
 async def test_fencing_example_rejects_older_token(names: dict[str, Any], database: str) -> None:
     query(database, "CREATE TABLE report AS SELECT 0 AS total, 0::bigint AS token")
-    execute_snippets(guide_snippets("locks"), names)
+    execute_snippets(topic_snippets("locks"), names)
     archive = await psycopg.AsyncConnection.connect(database, autocommit=True)
     async with archive, names["coordinator"]:
         await names["publish_report"](archive)

@@ -1,4 +1,4 @@
-"""The snippets of docs/guides/mysql.md, run as one program against MySQL and PostgreSQL."""
+"""The snippets of the pages on MySQL. The guide's run as one program, also on PostgreSQL."""
 
 from __future__ import annotations
 
@@ -8,12 +8,14 @@ import sys
 
 from syncpoint import Coordinator
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.integration.howto.page import blocks, guide
+from tests.integration.howto.page import blocks, guide, reference
 from tests.support.coordinator.mysql_config import shop
 from tests.support.servers.mysql import FLAVOR, MySQLDatabase
 from tests.support.servers.postgres import new_log, query
 
 __all__ = ["shop"]
+
+PAGES = guide("mysql") + reference("mysql")
 
 MODELS = """
 import asyncio, os
@@ -63,7 +65,7 @@ def test_mysql_page_snippets_run(
 
 
 def sql_block(start: str) -> str:
-    [block] = [each for each in blocks(guide("mysql"), "sql") if each.startswith(start)]
+    [block] = [each for each in blocks(PAGES, "sql") if each.startswith(start)]
     return block
 
 
@@ -82,7 +84,7 @@ def test_grants_suffice_for_check_and_recover(shop) -> None:
     assert code == 0 and "GRANT" not in output
     with Coordinator.from_config(shop.path).blocking:
         pass  # creates the decision log
-    [command] = blocks(guide("mysql"), "sh")
+    [command] = blocks(PAGES, "sh")
     assert shop.run(*command.split()[1:])[0] == 0
 
 

@@ -9,12 +9,12 @@ class CallDifference(NamedTuple):
     """A documented difference.
 
     Attributes:
-        guide: The words that state it in `docs/guides/services.md`.
+        quotation: The words that state it in the guide or the reference on services.
         changes: Facts of only the direct request (`-`), facts of only the call that the caller
             tries to commit (`+`), and rows or commit events of the call that it rolls back (`!`).
     """
 
-    guide: str
+    quotation: str
     changes: list[str]
 
 

@@ -1,4 +1,4 @@
-"""A called endpoint behaves as it does for a direct request, except as the guide says.
+"""A called endpoint behaves as it does for a direct request, except as the manual says.
 
 Each endpoint gets a direct request, a call that commits, and a call that rolls back. The caller
 decides only after the request's background work has ended, so that the two do not race.
@@ -24,6 +24,7 @@ import pytest
 from syncpoint import Coordinator, TransactionAborted
 from syncpoint.coordinator.embedded.process import free_ports
 from syncpoint.http import Services
+from tests.integration.howto import page
 from tests.integration.services.differential.differences import ENDPOINTS
 from tests.integration.services.differential.service import FINISHED, SECRET
 from tests.support.waiting import PATIENCE, until_blocking
@@ -141,15 +142,15 @@ def test_call_differs_from_direct_request_only_as_listed(framework, tmp_path, da
     assert not mismatches, "\n".join(mismatches)
 
 
-def test_guide_has_every_difference():
-    guide = " ".join((ROOT / "docs/guides/services.md").read_text("utf-8").split())
+def test_manual_has_every_difference():
+    manual = " ".join((page.guide("services") + page.reference("services")).split())
     quotations = {
-        difference.guide
+        difference.quotation
         for endpoints in ENDPOINTS.values()
         for differences in endpoints.values()
         for difference in differences
     }
-    assert [quotation for quotation in quotations if quotation not in guide] == []
+    assert [quotation for quotation in quotations if quotation not in manual] == []
 
 
 def test_planted_false_abort_is_found(tmp_path, database):
