@@ -61,7 +61,7 @@ from .errors import (
 from .query_hook import QueryHook
 from .recovery import BranchRecovery
 from .sql import format_lock_name, format_one_phase_lock_name, format_xa_id, select_on_primary
-from .statements import is_rollback_to_savepoint, may_change_session
+from .statements import is_locking_read, is_rollback_to_savepoint, may_change_session
 from .table_names import find_tables
 
 READ_ONLY_TOKEN = b"read-only"
@@ -146,6 +146,7 @@ class MySQLBranch:
         self._has_voted_prepared = False
         self._is_pooled = False
         self._has_changed_session = False
+        self._has_locking_read = False
         self._session_id = ""
         self._statement_count = 0
         self._is_describing = False
@@ -366,8 +367,9 @@ class MySQLBranch:
                 self._note_tables(statement)
 
     def _note_tables(self, statement: str) -> None:
-        """Note the tables that a called service uses, for its caller to compare."""
+        """Note the tables that a called service uses, for its caller to compare, and its locks."""
         assert self._call_tables is not None
+        self._has_locking_read |= is_locking_read(statement)
         reads, writes = find_tables(statement, self._database.schema)
         database = f"mysql:{self._database.identity}"
         if not self._call_tables.is_reloading(self.name):
@@ -463,6 +465,10 @@ class MySQLBranch:
             was_flushed = counters["Com_xa_start"] == 0
             if was_flushed or not changed.isdisjoint(_WRITES):
                 self.has_written = True
+        # A call's read-only branch ends with the response. A prepared one keeps its row locks.
+        if self._call_tables is not None and self._has_locking_read and not self.has_written:
+            self._call_tables.unchanged_branches.add(self.xid.branch)
+            self.has_written = True  # its marker is the write
         # After most errors the server undoes only the failed statement, and would commit the rest.
         if self._failure is not None:
             raise self._explain(self._failure)

@@ -45,6 +45,15 @@ def is_consistent_read(statement: str) -> bool:
 
 
 @cache_by_text
+def is_locking_read(statement: str) -> bool:
+    """Return True if the text has FOR UPDATE, FOR SHARE or LOCK IN SHARE MODE."""
+    lowered = statement.lower()
+    if "for" not in lowered and "share" not in lowered:  # needs no tokens
+        return False
+    return any(map(_locks_rows, _split(statement)))
+
+
+@cache_by_text
 def may_change_session(statement: str) -> bool:
     """Return True if the statement may leave a setting, variable or temporary object behind."""
     if find_command(statement, "mysql") not in _STATELESS:

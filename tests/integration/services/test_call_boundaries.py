@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, nullcontext, suppress
 
 import aiohttp
 import httpx
@@ -17,8 +17,10 @@ from syncpoint import Coordinator, TransactionAborted
 from syncpoint.http import Services, TransactionMiddleware, WSGITransactionMiddleware
 from syncpoint.mysql import MySQL
 from syncpoint.participants.http.remote_service import Address
+from syncpoint.postgres import PostgreSQL
 from tests.support.participants.http.services import SECRET, SETTINGS, serving, serving_wsgi
 from tests.support.participants.mysql.clients import execute
+from tests.support.servers.mysql import FLAVOR
 from tests.support.waiting import PATIENCE
 
 
@@ -121,8 +123,10 @@ async def test_redirect_to_a_payment_page_commits(shop, status):
     assert await shop.settled() == (70, 130)
 
 
-async def test_mysql_reader_releases_locks_with_its_response(log, mysql_database):
-    lock = "SELECT balance FROM account WHERE id = 'alice' FOR UPDATE NOWAIT"
+@pytest.mark.parametrize("clause", ["FOR UPDATE", "LOCK IN SHARE MODE"])
+async def test_mysql_reader_keeps_its_locks_until_the_commit(clause, log, mysql_database, database):
+    is_kept = clause == "FOR UPDATE" or FLAVOR == "mysql"  # MariaDB prepares without shared locks
+    read = "SELECT balance FROM account WHERE id = 'alice'"
     stock = MySQL("stock", mysql_database.url)
     callee = Coordinator(log, cluster="shop", participants=[stock], settings=SETTINGS)
     app = FastAPI()
@@ -130,14 +134,19 @@ async def test_mysql_reader_releases_locks_with_its_response(log, mysql_database
 
     @app.post("/")
     async def lock_row():
-        await execute(await stock.connection(), lock)
-        with pytest.raises(pymysql.OperationalError):
-            mysql_database.query(lock)
+        await execute(await stock.connection(), f"{read} {clause}")
 
     async with callee, serving(app) as url:
         services = Services("services", url, secret=SECRET)
-        caller = Coordinator(log, cluster="shop", participants=[services], settings=SETTINGS)
+        orders = PostgreSQL("orders", database)
+        participants = [orders, services]
+        caller = Coordinator(log, cluster="shop", participants=participants, settings=SETTINGS)
         client = httpx.AsyncClient(transport=services.transport(), timeout=PATIENCE)
-        async with caller, client, caller.transaction():
-            (await client.post(url)).raise_for_status()
-            assert mysql_database.query(lock)
+        async with caller, client:
+            async with caller.transaction():
+                connection = await orders.connection()
+                async with connection.transaction(force_rollback=True):  # a lock is no write
+                    (await client.post(url)).raise_for_status()
+                with pytest.raises(pymysql.OperationalError) if is_kept else nullcontext():
+                    mysql_database.query(f"{read} FOR UPDATE NOWAIT")
+            assert mysql_database.query(f"{read} FOR UPDATE NOWAIT")
