@@ -50,6 +50,7 @@ from .retries import (
     is_retryable,
     was_rejected_early,
 )
+from .routes import ensure_not_routed
 from .scope import BlockingTransactionScope, LoopHost, TransactionOptions, TransactionScope
 from .transaction import RunningTransaction, as_running
 
@@ -139,6 +140,7 @@ def decorate[F: Callable[..., Any]](
         return function
     ensure_decoratable(function)
     if config.propagation in _ALWAYS_TRANSACTIONAL:
+        ensure_not_routed(function)
         register_decorated(function)
     body = _TransactionalFunction(function, config)
     if is_coroutine_function(function):

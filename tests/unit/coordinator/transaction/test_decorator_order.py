@@ -6,14 +6,16 @@ import asyncio
 import re
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from textwrap import indent
 from typing import Any
 
 import click
 import pytest
 from celery import Celery
 from click.testing import CliRunner
-from fastapi import FastAPI
-from flask import Flask
+from fastapi import APIRouter, FastAPI
+from flask import Blueprint, Flask, request
 
 from syncpoint import ConfigurationError, Coordinator, TransactionError
 from syncpoint.coordinator import coordinator
@@ -64,6 +66,57 @@ def test_function_registered_without_transaction_reports_decorator_order(
         "such as @app.post, has registered the function as it was: write "
         "@coordinator.transactional last, directly above `def transfer`"
     )
+
+
+APPLICATIONS = {
+    "FastAPI": FastAPI,
+    "APIRouter": APIRouter,
+    "Flask": partial(Flask, "shop"),
+    "Blueprint": partial(Blueprint, "orders", "shop"),
+}
+MISORDERED = """
+@{decorator}
+@app.post("/a")
+def transfer(): ...
+"""
+
+
+@pytest.mark.parametrize("create_app", APPLICATIONS.values(), ids=APPLICATIONS)
+@pytest.mark.parametrize("decorator", ["shop.transactional", "shop.blocking.transactional()"])
+@pytest.mark.parametrize("is_in_factory", [False, True])
+def test_decorator_above_route_raises_at_definition(
+    shop: Coordinator, create_app: Callable[[], Any], decorator: str, is_in_factory: bool
+) -> None:
+    program = "app = create_app()" + MISORDERED.format(decorator=decorator)
+    if is_in_factory:
+        program = f"def factory():\n{indent(program, '    ')}\nfactory()"
+    with pytest.raises(ConfigurationError, match="directly above `def transfer`"):
+        exec(program, {"shop": shop, "create_app": create_app, "request": request})
+
+
+@pytest.mark.parametrize("create_app", APPLICATIONS.values(), ids=APPLICATIONS)
+def test_decorator_accepts_routes_that_lose_no_transaction(
+    shop: Coordinator, stock: Memory, create_app: Callable[[], Any]
+) -> None:
+    app = create_app()
+
+    @app.post("/a")
+    @shop.transactional
+    def reserve() -> None:
+        stock.blocking.put("a", 1)
+
+    @shop.transactional(propagation="supports")
+    @app.post("/b")
+    def report() -> None: ...
+
+    @app.post("/c")
+    def restock() -> None:
+        stock.blocking.put("c", 3)
+
+    with shop.blocking:
+        reserve()
+        shop.transactional(restock)()
+    assert stock.committed == {"a": 1, "c": 3}
 
 
 async def test_work_meant_to_run_outside_is_not_an_order_error(

@@ -1,0 +1,55 @@
+"""Refuse `transactional` above a route decorator of FastAPI or Flask.
+
+Such a decorator registers its function and returns it unchanged. Requests would then call the
+function without a transaction, and its sessions would commit on their own.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from ..errors import ConfigurationError
+from ..runtime.frames import is_syncpoint_frame, iter_frames
+
+
+def ensure_not_routed(function: Callable[..., Any]) -> None:
+    """Raise `ConfigurationError` if a decorator has just registered the function as a route."""
+    original = inspect.unwrap(function)
+    frame = next((each for each in iter_frames() if not is_syncpoint_frame(each)), None)
+    if not inspect.isfunction(original) or frame is None:
+        return
+    if original.__code__ not in frame.f_code.co_consts:
+        return  # it was defined elsewhere
+    variables = [*frame.f_locals.values(), *frame.f_globals.values()]
+    if any(value is function for value in variables):
+        return  # its definition is complete, so the caller wants a transactional variant
+    for value in variables:
+        endpoint = _get_last_endpoint(value)
+        if endpoint is not None and inspect.unwrap(endpoint) is original:
+            name = original.__name__
+            raise ConfigurationError(
+                f"{name} is already registered as a route, so its requests would run without a "
+                f"transaction: write @coordinator.transactional last, directly above `def {name}`"
+            )
+
+
+def _get_last_endpoint(value: Any) -> Any:
+    """Return the function of the latest route of an application, router or blueprint, or None."""
+    if _is_instance(value, "fastapi", "FastAPI") or _is_instance(value, "fastapi", "APIRouter"):
+        return getattr(value.routes[-1], "endpoint", None) if value.routes else None
+    if _is_instance(value, "flask", "Flask"):
+        return next(reversed(value.view_functions.values()), None)
+    if _is_instance(value, "flask", "Blueprint") and value.deferred_functions:
+        registration = value.deferred_functions[-1]
+        if inspect.isfunction(registration):
+            return inspect.getclosurevars(registration).nonlocals.get("view_func")
+    return None
+
+
+def _is_instance(value: object, module: str, name: str) -> bool:
+    """Like `isinstance`, but import no framework, and evaluate no proxy such as `current_app`."""
+    kind = getattr(sys.modules.get(module), name, None)
+    return isinstance(kind, type) and issubclass(type(value), kind)
