@@ -39,8 +39,11 @@ do that, give the logger `syncpoint` a level or handlers by name.
 from __future__ import annotations
 
 import logging
+import sys
 import textwrap
 import traceback
+from collections.abc import Callable
+from contextlib import suppress
 from functools import cache, partial
 from itertools import groupby
 from string import Formatter
@@ -104,6 +107,8 @@ def log_event(
 ) -> None:
     """Log a structured event, with secrets masked and control characters escaped.
 
+    If a handler raises an exception, the message goes to stderr instead.
+
     Args:
         logger: The logger.
         level: A level of `logging`.
@@ -122,12 +127,24 @@ def log_event(
         extra = {"what": what} | {name: _mask(value) for name, value in fields.items()}
         write = partial(logger.log, level, text, *map(_mask, arguments), exc_info=error)
         try:
-            write(extra=extra)
-        except KeyError:  # `logging` rejects a field that the application's record factory has set
-            taken = vars(logger.makeRecord(logger.name, level, "", 0, "", (), None))
-            if extra.keys().isdisjoint(taken):
-                raise
-            write(extra={name: value for name, value in extra.items() if name not in taken})
+            _write_fields(logger, write, extra)
+        except Exception as failure:  # it must not interrupt a commit, a saga or recovery
+            with suppress(Exception):
+                line = text % tuple(map(_mask, arguments)) if arguments else text
+                cause = f"a log handler raised {type(failure).__name__}"
+                sys.stderr.write(f"{logging.getLevelName(level)} {logger.name}: {line} ({cause})\n")
+
+
+def _write_fields(
+    logger: logging.Logger, write: Callable[..., None], fields: dict[str, Any]
+) -> None:
+    try:
+        write(extra=fields)
+    except KeyError:  # `logging` rejects a field that the application's record factory has set
+        taken = vars(logger.makeRecord(logger.name, logging.INFO, "", 0, "", (), None))
+        if fields.keys().isdisjoint(taken):
+            raise
+        write(extra={name: value for name, value in fields.items() if name not in taken})
 
 
 def emit(logger: logging.Logger, level: int, what: str, message: str, **fields: Any) -> None:

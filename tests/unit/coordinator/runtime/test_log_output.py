@@ -24,6 +24,7 @@ from syncpoint.saga.log_records import log_saga
 from tests.repository.sources import PRODUCT, python_files, read_text
 from tests.support.coordinator.log_records import recording
 from tests.support.coordinator.recording_shop import RecordingShop
+from tests.support.saga.ordering import Order, Shop
 from tests.support.virtual_time import virtual_clock
 
 pytestmark = virtual_clock
@@ -217,3 +218,30 @@ def test_locations_keep_user_frames_and_shorten_those_of_an_orm():
     places = log_setup.format_traceback_locations(raised.value).split(" > ")
     functions = [place.split()[-1] for place in places[1:]]
     assert functions == ["reserve"] * 8 + ["execute", "...", "do_execute"]
+
+
+class FailingHandler(logging.Handler):
+    """Like a handler that writes through Django's ORM, which raises on an event loop."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        raise KeyError("the handler is broken")
+
+
+async def test_failing_handler_does_not_interrupt_work(capsys: pytest.CaptureFixture[str]) -> None:
+    logger = logging.getLogger("syncpoint")
+    handler = FailingHandler()
+    shop = Shop()
+    level = logger.level
+    logger.setLevel(logging.DEBUG)
+    logger.addHandler(handler)
+    try:
+        async with shop.coordinator:
+            saga = await shop.place_order.start(Order("ada"))
+            await saga.result()
+            assert await saga.status() == "COMPLETED"
+            log_saga(logging.WARNING, "parked", "order-1", "run-1", "it waits for an operator")
+    finally:
+        logger.removeHandler(handler)
+        logger.setLevel(level)
+    output = capsys.readouterr().err
+    assert "it waits for an operator" in output and "a log handler raised KeyError" in output
