@@ -35,6 +35,11 @@ def get_package(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__", "")).partition(".")[0]
 
 
+def is_in_log_handler() -> bool:
+    """Return whether `logging` has called the running code."""
+    return any(get_package(frame) == "logging" for frame in iter_frames())
+
+
 def is_syncpoint_frame(frame: FrameType) -> bool:
     return get_package(frame) in SYNCPOINT_PACKAGES
 

@@ -31,11 +31,13 @@ from django.utils.connection import ConnectionProxy
 
 from syncpoint.adapter import Outcome, TransactionAborted, TransactionError, one_line
 from syncpoint.coordinator.errors import usage_error
+from syncpoint.coordinator.locks.lock import current_locks, note_plain_write
 from syncpoint.coordinator.runtime import process_hooks
 from syncpoint.coordinator.runtime.django_connections import (
     call_on_commit,
     is_test_environment_set_up,
 )
+from syncpoint.coordinator.runtime.frames import is_in_log_handler
 from syncpoint.coordinator.runtime.outages import mark_database_outage, note_use
 from syncpoint.coordinator.transaction import context
 from syncpoint.coordinator.transaction.remote import CalleeTransaction, get_call_tables
@@ -59,6 +61,7 @@ from ..interface import (
     unwrap_proxy,
 )
 from ..savepoint_statements import note_sql
+from ..watched_databases import is_certain_write
 from .statement_hook import StatementHook
 from .testing import (
     SurroundingWrites,
@@ -425,7 +428,10 @@ class _ConnectionHooks:
     def _execute(
         self, execute: Callable[..., Any], statement: Any, params: Any, many: bool, call: Any
     ) -> Any:
-        if block := self.find_block():
+        block = self.find_block()
+        if block is None and current_locks():
+            self._note_work_under_lock(str(statement))
+        if block is not None:
             block.join()
         elif is_in_test_case(self.connection):
             return self.test_writes.execute(execute, statement, params, many, call)
@@ -451,6 +457,12 @@ class _ConnectionHooks:
             raise
         block.branch.after_statement(str(statement), call["cursor"].rowcount)
         return result
+
+    def _note_work_under_lock(self, statement: str) -> None:
+        connection = self.connection
+        blocks = [each for each in connection.atomic_blocks if not each._from_testcase]
+        if blocks and is_certain_write(statement, connection.vendor) and not is_in_log_handler():
+            note_plain_write(connection, blocks[0])
 
     def _check_request_snapshots(self, statement: str) -> None:
         alias = self.connection.alias
