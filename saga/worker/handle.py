@@ -35,6 +35,7 @@ from syncpoint.coordinator.model import Outcome, RunId, SagaStart
 from syncpoint.coordinator.runtime.commands import format_command
 from syncpoint.coordinator.runtime.retry import Backoff
 from syncpoint.coordinator.transaction.context import active_transaction
+from syncpoint.coordinator.transaction.discarded import not_discardable
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
 from syncpoint.coordinator.values.stored import to_plain
 
@@ -434,9 +435,11 @@ class LookupHandle:
     async def progress(self) -> Any:
         return await (await self._resolve()).progress()
 
+    @not_discardable("sagas.blocking.handle(id).send(...)")
     async def send(self, event: str, value: object = None, *, key: str | None = None) -> None:
         await event_sending.send(self._runtime, self._id, event, value, key)
 
+    @not_discardable("sagas.blocking.handle(id).cancel(...)")
     async def cancel(self, reason: str) -> None:
         await (await self._resolve()).cancel(reason)
 
