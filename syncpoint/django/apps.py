@@ -8,7 +8,9 @@ from importlib.util import find_spec
 from typing import Any
 
 from django.apps import AppConfig, apps
+from django.conf import settings
 from django.core import checks
+from django.db.backends.signals import connection_created
 from django.db.models.signals import post_migrate, pre_migrate
 from django.utils.module_loading import autodiscover_modules, module_has_submodule
 
@@ -16,6 +18,7 @@ from syncpoint.coordinator.runtime.commands import DJANGO_PROGRAM, set_program
 
 from .adoption import check_stored_names
 from .checks import check_project
+from .other_aliases import watch_other_alias
 from .project import APP_NAME, Project, load_project
 from .tables import APP_LABEL, install_after_migrate
 
@@ -38,6 +41,8 @@ class SyncpointConfig(AppConfig):  # type: ignore[misc]
         project = load_project()
         if not isinstance(project, Project):
             return  # the system checks report it
+        if settings.SYNCPOINT.get("databases") is None:
+            connection_created.connect(watch_other_alias)
         autodiscover_modules("sagas")
         if project.kafka is not None:
             _import_consumers()

@@ -15,6 +15,7 @@ from urllib.parse import quote, urlencode
 from django.apps import apps
 from django.conf import settings
 from django.core.checks import Error
+from django.core.exceptions import AppRegistryNotReady
 from django.core.management.base import SystemCheckError
 from django.db import DEFAULT_DB_ALIAS
 from django.utils.module_loading import import_string
@@ -85,8 +86,12 @@ class _SettingError(Exception):
 
 def get_object(name: str) -> object:
     """Return an attribute of `Project` for an import from `syncpoint.django`."""
-    if not apps.loading:
-        apps.check_apps_ready()  # as for models: nothing is discovered before `django.setup()`
+    if not (apps.loading or apps.apps_ready):  # as for models
+        raise AppRegistryNotReady(
+            f"Apps aren't loaded yet, and {APP_NAME}.{name} needs them: import it after "
+            "django.setup(). In wsgi.py or asgi.py, put the import below the call of "
+            "get_wsgi_application() or get_asgi_application()"
+        )
     if not any(entry.startswith(APP_NAME) for entry in settings.INSTALLED_APPS):
         raise ConfigurationError(
             f"{APP_NAME}.{name} is created by the app: add {APP_NAME!r} to INSTALLED_APPS"
