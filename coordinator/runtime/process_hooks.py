@@ -20,6 +20,7 @@ the last such coordinator closes.
 | redis | `AbstractConnection.send_packed_command`, synchronous and asynchronous |
 | kombu (Celery) | `Producer.publish` |
 | aiokafka | `AIOKafkaProducer.send` |
+| Django | the name `SynchronousOnlyOperation` in `django.utils.asyncio`, which refuses a query |
 | `concurrent.futures` | `ThreadPoolExecutor.submit`, to follow work that a saga function submits |
 
 A wrapper keeps the function's signature and can be pickled. `mock.patch` and OpenTelemetry

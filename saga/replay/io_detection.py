@@ -121,6 +121,22 @@ def _guarded(display_name: str, function: Callable[..., Any]) -> Callable[..., A
     return call_later if iscoroutinefunction(function) else call
 
 
+def _wrap_django_error(error_type: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap the error with which Django refuses a query while a loop runs, before any I/O."""
+
+    def create(*args: Any) -> Any:
+        loop = _saga_loop()
+        if loop is None:
+            return error_type(*args)
+        _reject_io(loop, "django.db")
+        return error_type(
+            "a log handler or other instrumentation cannot use Django's ORM in a saga function: "
+            "log in a step instead"
+        )
+
+    return create
+
+
 def _wrap_submit(submit: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap `ThreadPoolExecutor.submit` to attribute the submitted work to the saga function."""
 
@@ -207,6 +223,7 @@ _PATCHES = (
         for module, paths in _ENTRY_POINTS.items()
         for path in paths.split()
     ),
+    Patch("django.utils.asyncio", "SynchronousOnlyOperation", _wrap_django_error),
     Patch("concurrent.futures.thread", "ThreadPoolExecutor.submit", _wrap_submit),
 )
 _IO_HOOK = ProcessHook("detect_saga_io", install=_install, uninstall=_uninstall)

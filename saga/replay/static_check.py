@@ -173,13 +173,21 @@ def check_deterministic(function: Callable[..., Any], display_name: str) -> None
                 "crash, and would do it again. Call it in a function with @sagas.step, which is "
                 "harmless=True if there is nothing to undo"
             )
-        replacement = _REPLACEMENTS.get(value) if callable(value) and _is_hashable(value) else None
+        replacement = _find_replacement(value)
         if replacement is not None:
             raise ConfigurationError(
                 f"{display_name} uses {path}, which returns a different result when the "
                 "function runs "
                 f"again after a crash: use {replacement}"
             )
+
+
+def _find_replacement(value: object) -> str | None:
+    if not (callable(value) and _is_hashable(value)):
+        return None
+    if value is getattr(sys.modules.get("django.utils.timezone"), "now", None):
+        return "sagas.now()"
+    return _REPLACEMENTS.get(value)
 
 
 def _closure_variables(function: Callable[..., Any]) -> dict[str, Any]:
