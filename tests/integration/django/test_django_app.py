@@ -262,7 +262,7 @@ def test_command_forwards_arguments_and_exit_code(tmp_path):
     project.install()
     project.append("shop/other.py", "from .settings import *\nSYNCPOINT['log'] = 'memory:'")
     assert "python manage.py syncpoint worker" in project.manage("syncpoint", "worker", "--help")
-    assert "sagas.py or consumers.py" in project.manage("syncpoint", "worker", code=2)
+    assert "--relay" in project.manage("syncpoint", "worker", "--round-interval=1", code=2)
     schema = project.manage("syncpoint", "schema", "--settings", "shop.other", "--role", "a b")
     assert 'TO "a b"' in schema
     assert "syncpoint.log" not in schema
@@ -321,7 +321,8 @@ def test_call_command_leaves_open_coordinator_to_its_process(stock_server, tmp_p
 def test_worker_omits_relay_on_request(tmp_path):
     project = AppProject(tmp_path)
     project.install(kafka=CLOSED_ADDRESS)
-    assert "no saga is defined" in project.manage("syncpoint", "worker", "--no-relay", code=2)
+    output = project.manage("syncpoint", "worker", "--no-relay", "--round-interval=1", code=2)
+    assert "is an option of the relay" in output
     assert "contradict" in project.manage("syncpoint", "worker", "--no-relay", "--relay", code=2)
 
 
