@@ -9,6 +9,7 @@ from __future__ import annotations
 import dataclasses
 import math
 import re
+import sys
 from collections.abc import Callable, Mapping
 from datetime import date
 from decimal import Decimal
@@ -100,6 +101,8 @@ def _convert_unsupported(value: object) -> object:
         return str.__str__(value)
     if isinstance(value, Mapping):
         return dict(value)
+    if isinstance(value, getattr(sys.modules.get("django.utils.functional"), "Promise", ())):
+        return str.__str__(str(value))  # a lazy translation, as in Django's own encoder
     raise _UnsupportedType(f"unsupported type {type(value).__name__}")
 
 

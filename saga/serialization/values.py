@@ -552,7 +552,8 @@ def make_codec(kind: Any, subject: str) -> ValueCodec:
     except UnsupportedClass as error:
         raise ConfigurationError(
             f"{subject} cannot be recorded: {error}. {RECORDABLE_TYPES_HINT.capitalize()}; "
-            "open connections and files inside the step, by a name that it is given"
+            "use a row's primary key instead of its model, and open connections and files inside "
+            "the step, by a name that it is given"
         ) from None
     except (TypeError, NameError) as error:
         raise ConfigurationError(

@@ -12,6 +12,7 @@ from typing import Any
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.runtime.asyncio_compat import running_loop
 from syncpoint.coordinator.runtime.frames import find_call_site
+from syncpoint.coordinator.runtime.log_setup import get_sqlstate
 from syncpoint.coordinator.transaction import context
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
@@ -36,6 +37,11 @@ _CLASSES: tuple[tuple[str, str, type[CallerConnection]], ...] = (
     ("psycopg", "AsyncConnection", AsyncPsycopgCaller),
     ("psycopg2.extensions", "connection", Psycopg2Caller),
     ("asyncpg", "Connection", AsyncpgCaller),
+)
+_UNDEFINED_TABLE = "42P01"
+_OTHER_DATABASE_FIX = (
+    "If the connection leads elsewhere, pass one to that database, or make the call without a "
+    "connection in a transactional function"
 )
 MAX_CACHED_CLASSES = 100
 """Each `sessionmaker` creates a class, and some applications create one for each request."""
@@ -116,6 +122,8 @@ class ConnectionWriter:
                 f"participant {outbox.database_name}"
             )
             if explained := outbox.explain_error(error.__cause__ or error, place):
+                if get_sqlstate(error.__cause__ or error) == _UNDEFINED_TABLE:
+                    explained.args = (f"{explained}. {_OTHER_DATABASE_FIX}",)
                 raise explained from error
             raise
 

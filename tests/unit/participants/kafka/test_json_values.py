@@ -20,6 +20,7 @@ from uuid import UUID
 import msgspec
 import pydantic
 import pytest
+from django.utils.functional import lazystr
 from django.utils.safestring import SafeString
 
 from syncpoint import ConfigurationError, Coordinator
@@ -75,6 +76,7 @@ FIELDS = {"id": UUID(int=7), "at": datetime(2030, 1, 2, 3, 4, 5, 6, UTC), "lines
         (Parcel(**FIELDS), Parcel | None),
         ([Parcel(**FIELDS)], list[Parcel]),
         (MappingProxyType({"note": SafeString("a")}), dict),
+        ({"note": lazystr("a")}, dict),
         (LINE, Cart | Line),
         (None, Cart | None),
     ],

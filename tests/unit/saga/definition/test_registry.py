@@ -111,7 +111,7 @@ async def generating(order: Order) -> Any:
     [
         (no_annotation, r"no annotation for parameter 'order', its result: .*`-> None`"),
         (with_a_list, r"'orders' of with_a_list\(\) takes any number .* give it a list"),
-        (with_a_connection, "'conn' of .* is a StreamWriter.*open connections and files inside"),
+        (with_a_connection, "'conn' of .* is a StreamWriter.*primary key.*open connections"),
         (generating, "generating is a generator function"),
         (Order, "Order is a class"),
         (classmethod(reserve), r"reserve\(\) is a classmethod.*make it a staticmethod"),
