@@ -69,13 +69,21 @@ class Shop:
     retries: Mapping[str, float] = {}
     """Further options of the steps that write to both databases."""
 
-    def __init__(self, log: str, accounts: str, ledger: str, look_interval: float = 0.1) -> None:
+    def __init__(
+        self,
+        log: str,
+        accounts: str,
+        ledger: str,
+        look_interval: float = 0.1,
+        service: str | None = None,
+    ) -> None:
         self.accounts = PostgreSQL("accounts", accounts, pool_size=4)
         self.ledger = PostgreSQL("ledger", ledger, pool_size=4)
         self._urls = {"accounts": accounts, "ledger": ledger}
         self.coordinator = Coordinator(
             log,
             cluster="crash",
+            service=service,
             participants=[self.accounts, self.ledger],
             settings=Settings(
                 timeout=20.0,

@@ -46,6 +46,7 @@ class Deployment(msgspec.Struct):
     layout: str
     """Where the log is: "sqlite", "colocated" with the accounts, or in a "separate" database."""
     urls: dict[str, str]
+    service: str | None = None
 
     @property
     def log(self) -> str:
@@ -147,7 +148,7 @@ class Service(Shop):
     """The shop of a deployment, with transfers under idempotency keys."""
 
     def __init__(self, deployment: Deployment) -> None:
-        super().__init__(deployment.log, **deployment.databases)
+        super().__init__(deployment.log, service=deployment.service, **deployment.databases)
         self.is_holding, self.may_continue = asyncio.Event(), asyncio.Event()
         self.may_continue.set()
 

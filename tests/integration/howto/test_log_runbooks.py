@@ -118,12 +118,14 @@ async def test_database_moves_with_its_log(shell, start_server):
     start_server("old.example")
     target = start_server("new.example").url("shop")
     old = deploy(shell, "postgresql://app:PASSWORD@old.example/shop", "old.example", "old.example")
+    old.service = "shop"
     requests = await leave_unfinished_work(old)
     query(target, "CREATE TABLE transfer (conflict int)")
     assert "already exists" in await shell.run(script, code=3)
     query(target, "DROP TABLE transfer")
     await shell.run(script)
     new = deploy(shell, "postgresql://app:PASSWORD@new.example/shop", "new.example", "old.example")
+    new.service = "shop"
     await shell.run("syncpoint check")
     requests.transfers.append(3)
     requests.orders.append(2)
