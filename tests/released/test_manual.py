@@ -1,27 +1,31 @@
-"""The examples and the manual's programs of the latest release run unedited on the present code."""
+"""The examples and the manual's programs of the latest release run on the present code.
+
+Each runs unedited, or fails with an error that names its upgrade step, and works after that step.
+"""
 
 from __future__ import annotations
 
+import itertools
+import re
+
 import pytest
 
-from tests.released.manual import TIMEOUT, assemble_project, run_tests
-from tests.released.versions import RELEASE_0_9_0
+from tests.released.manual import ARCHIVE, TIMEOUT, assemble_project, collect_errors, run_tests
+from tests.released.manual_breaks import BREAKS, OUTDATED_ASSERTIONS
+from tests.released.versions import RELEASE_0_9_0, unpack_data
 from tests.support.marks import long
 
 HOWTO = "tests/integration/howto"
-README = (
-    "tests/integration/commands/test_demo.py::test_readme_example_runs",
-    "tests/repository/docs/test_readme.py::test_readme_saga_prints_documented_output",
-)
 PARTS = {
-    "readme": README,
+    "readme": (
+        "tests/integration/commands/test_demo.py::test_readme_example_runs",
+        "tests/repository/docs/test_readme.py::test_readme_saga_prints_documented_output",
+    ),
     "guides": (
-        *README,
         f"{HOWTO}/test_examples.py",
         f"{HOWTO}/test_fastapi.py",
-        f"{HOWTO}/test_django.py::test_django_asgi_serves_sync_and_async_views",
-        f"{HOWTO}/test_flask.py::test_flask_maps_outcomes_to_responses",
         f"{HOWTO}/test_operations_pages.py",
+        f"{HOWTO}/test_page.py",
         f"{HOWTO}/test_participant_page.py",
         f"{HOWTO}/test_saga_pages.py",
         f"{HOWTO}/test_script.py",
@@ -46,10 +50,24 @@ PARTS = {
         f"{HOWTO}/test_deployment_page.py",
         f"{HOWTO}/test_django_page.py",
         f"{HOWTO}/test_kafka_page.py",
-        f"{HOWTO}/test_log_runbooks.py",
         f"{HOWTO}/test_saga_workers_page.py",
         f"{HOWTO}/test_services_page.py",
+    ),
+    "runbooks": (
+        f"{HOWTO}/test_log_runbooks.py",
         f"{HOWTO}/test_stuck_sagas_page.py",
+        "tests/integration/backup/test_page.py",
+        "tests/integration/kafka/consuming/test_commands.py::test_commands_of_the_manual",
+    ),
+    "daemon": (
+        "tests/integration/monitoring/test_alert_rules.py"
+        "::test_grafana_queries_are_valid_and_use_existing_metrics",
+        "tests/integration/server/test_behind_proxies.py"
+        "::test_documented_proxy_configuration_allows_login",
+        "tests/integration/server/test_single_sign_on.py::test_user_logs_in_acts_and_logs_out",
+        "tests/integration/server/test_starting_sagas.py::test_limited_token_starts_only_its_sagas",
+        "tests/unit/coordinator/runtime/test_log_output.py::test_documented_rendering_example_works",
+        "tests/unit/coordinator/values/test_payload_codec.py",
     ),
     "services": (
         f"{HOWTO}/test_passwords_page.py",
@@ -58,6 +76,7 @@ PARTS = {
         f"{HOWTO}/test_request_bursts.py",
         f"{HOWTO}/test_separate_services_page.py",
         f"{HOWTO}/test_shop_example.py",
+        "tests/integration/services/test_secret_rotation.py",
     ),
     "processes": (
         f"{HOWTO}/test_error_responses.py",
@@ -66,64 +85,78 @@ PARTS = {
         f"{HOWTO}/test_publishing_pages.py",
         f"{HOWTO}/test_workers.py",
     ),
-    "orders": ("-m", "", f"{HOWTO}/test_orders_service.py"),
-    "shop": (
-        "-m",
-        "",
-        "tests/faults/crash/test_shop.py::test_shop_stays_consistent_under_kills[3]",
-    ),
-    "tutorial": ("-m", "", "tests/repository/docs/test_tutorial.py"),
+    "orders": (f"{HOWTO}/test_orders_service.py",),
+    "shop": ("tests/faults/crash/test_shop.py::test_shop_stays_consistent_under_kills[3]",),
+    "tutorial": ("tests/repository/docs/test_tutorial.py",),
 }
-"""The arguments of each run of pytest. An empty `-m` includes the tests that are marked `long`."""
-SESSION_EXAMPLES = f"{HOWTO}/test_transactions_page.py::test_reference_session_examples"
-SAGA_EXAMPLES = "tests/integration/processes/test_saga_examples.py"
-DECLARE = "declare it in the saga's `errors`"
-RELAY_EXAMPLES = f"{HOWTO}/test_kafka_page.py::test_relay_task_and_command_publish_the_outbox"
-LRA_EXAMPLE = f"{HOWTO}/test_saga_pages.py::test_lra_configuration_allows_only_listed_callbacks"
-NO_SAGAS = "'--no-sagas', '--once'] returned non-zero exit status 2"
-DEPLOYMENT = f"{HOWTO}/test_operations_pages.py::test_documented_commands_are_accepted[deployment]"
-EXACT_TABLE_LISTS = (
-    "test_role_commands_create_tables_and_can_be_repeated",
-    "test_alembic_creates_tables_and_never_drops_them[unordered]",
-    "test_alembic_creates_tables_and_never_drops_them[upgraded]",
-    "test_django_commands_create_tables_and_keep_their_rows[unordered]",
-    "test_django_commands_create_tables_and_keep_their_rows[upgraded]",
-)
-"""Their commands still work, but create one more table than these tests expect."""
-BREAKS = {
-    LRA_EXAMPLE: "remove it, and list the participants on this machine in `lra_callbacks`",
-    DEPLOYMENT: "No such option: --no-sagas",
-    **{
-        f"{HOWTO}/test_migrations_page.py::{test}": "public.syncpoint_saga_outbox"
-        for test in EXACT_TABLE_LISTS
-    },
-    f"{RELAY_EXAMPLES}[default]": NO_SAGAS,
-    f"{RELAY_EXAMPLES}[partitioner]": NO_SAGAS,
-    f"{HOWTO}/test_saga_pages.py::test_barrier_example_takes_stock_and_puts_it_back": DECLARE,
-    f"{SAGA_EXAMPLES}::test_examples_pass_tenant_to_child_and_recall_its_shipment": DECLARE,
-    f"{SAGA_EXAMPLES}::test_example_compensates_unknown_outcome_by_key": 'exhausted="compensate"',
-    f"{HOWTO}/test_django_page.py::test_error_without_clean_log_names_it": "OK",  # no error now
-    f"{SESSION_EXAMPLES}[True-uncommitted0]": "auto_enlist=True has been removed",
-    f"{SESSION_EXAMPLES}[strict-uncommitted1]": "call the session's commit() in the function",
+"""The tests of each run of pytest: recorded ones, and present ones that read the recorded files."""
+NOT_PROGRAMS = {
+    "tests/repository/docs/test_readme.py::test_links_lead_to_existing_files_and_headings",
 }
-"""The recorded tests that the upgrade guide says must now fail, each with a part of its error."""
+"""The recorded tests that concern no program."""
+FAILING = BREAKS | OUTDATED_ASSERTIONS
+
+
+def test_parts_cover_every_recorded_test(tmp_path):
+    folder = unpack_data(tmp_path, RELEASE_0_9_0, ARCHIVE)
+    selected = {test for part in PARTS.values() for test in part}
+    recorded = {
+        f"{path.relative_to(folder)}::{name}"
+        for path in folder.glob("tests/**/test_*.py")
+        for name in re.findall(r"^(?:async )?def (test_\w+)", path.read_text("utf-8"), re.MULTILINE)
+    }
+    omitted = {test for test in recorded if not selected & {test, test.partition("::")[0]}}
+    assert omitted == NOT_PROGRAMS
 
 
 @pytest.mark.timeout(TIMEOUT + 20)  # each part is a whole run of pytest
 @pytest.mark.parametrize("part", [part if part == "readme" else long(part) for part in PARTS])
 def test_manual_behaves_as_released(part, tmp_path):
     project = assemble_project(RELEASE_0_9_0, tmp_path)
-    result = run_tests(project, *PARTS[part], *(f"--deselect={test}" for test in BREAKS))
-    print(result.stdout, result.stderr)
+    result = run_tests(project, *PARTS[part], *(f"--deselect={test}" for test in FAILING))
     assert result.returncode == 0
 
 
 @pytest.mark.long
 @pytest.mark.timeout(TIMEOUT + 20)
-@pytest.mark.parametrize("test", BREAKS, ids=lambda test: test.partition("::")[2])
-def test_intended_break_names_its_fix(test, tmp_path):
-    result = run_tests(assemble_project(RELEASE_0_9_0, tmp_path), test)
-    print(result.stdout, result.stderr)
-    assert result.returncode == pytest.ExitCode.TESTS_FAILED
-    errors = [line for line in result.stdout.splitlines() if line.startswith("E ")]
-    assert any(BREAKS[test] in line for line in errors)
+def test_listed_tests_fail_and_each_break_names_its_step(tmp_path):
+    errors = collect_errors(assemble_project(RELEASE_0_9_0, tmp_path), *FAILING)
+    assert set(errors) == set(FAILING)
+    assert [test for test in BREAKS if BREAKS[test].error not in errors[test]] == []
+
+
+def group_breaks() -> list[list[str]]:
+    """Divide `BREAKS` into runs of pytest, so that no run replaces one text in two ways."""
+
+    def is_conflict(first: str, second: str) -> bool:
+        pairs = itertools.product(BREAKS[first].step, BREAKS[second].step)
+        return any(a != b and (a.path, a.old) == (b.path, b.old) for a, b in pairs)
+
+    groups: list[list[str]] = []
+    for test in BREAKS:
+        for group in groups:
+            if not any(is_conflict(test, other) for other in group):
+                group.append(test)
+                break
+        else:
+            groups.append([test])
+    return groups
+
+
+@pytest.mark.long
+@pytest.mark.timeout(TIMEOUT + 20)
+@pytest.mark.parametrize("tests", group_breaks())
+def test_broken_programs_work_after_their_steps(tests, tmp_path):
+    project = assemble_project(RELEASE_0_9_0, tmp_path)
+    for edit in {edit for test in tests for edit in BREAKS[test].step}:
+        edit.apply(project)
+    assert run_tests(project, *tests).returncode == 0
+
+
+@pytest.mark.long
+@pytest.mark.timeout(TIMEOUT + 20)
+def test_unedited_programs_pass_corrected_assertions(tmp_path):
+    project = assemble_project(RELEASE_0_9_0, tmp_path)
+    for edit in {edit for edits in OUTDATED_ASSERTIONS.values() for edit in edits}:
+        edit.apply(project)
+    assert run_tests(project, *OUTDATED_ASSERTIONS).returncode == 0
