@@ -62,6 +62,10 @@ class Process:
         """Wait until the process exits, and return its exit code."""
         return self._process.wait(TIMEOUT)
 
+    def terminate(self) -> None:
+        """Send SIGTERM."""
+        self._process.terminate()
+
     def kill(self) -> None:
         """Send SIGKILL and wait for the exit, unless that was done before."""
         if not self._process.stdout.closed:

@@ -51,9 +51,11 @@ class Service:
                 subprocess.run(command, env=os.environ | self.variables, check=True)
         self.run_command(version, "log", "restored", "--manifest", manifest)
 
-    def run_command(self, version: Path, *arguments: str | Path) -> str:
-        """Run an operator's command, which must succeed, and return its output."""
-        return self.run(version, "-m", "syncpoint", *arguments, "--app", self.app)
+    def run_command(
+        self, version: Path, *arguments: str | Path, codes: Sequence[int] = (0,)
+    ) -> str:
+        """Run an operator's command, which must exit with one of `codes`; return its output."""
+        return self.run(version, "-m", "syncpoint", *arguments, "--app", self.app, codes=codes)
 
     def run(
         self, version: Path, *arguments: str | Path, codes: Sequence[int] = (0,), **more: str
