@@ -36,7 +36,8 @@ PARTS = {
         "tests/integration/processes/test_saga_examples.py",
         "tests/integration/sagas/test_schedules.py::test_manual_example_sends_invoices_each_night",
         "tests/integration/stores/test_limits_on_logs.py::test_limit_example_of_manual_runs",
-        "tests/unit/saga/worker/steps/test_step_information.py::test_guide_example_passes_on_header",
+        "tests/unit/saga/worker/steps/test_step_information.py"
+        "::test_reference_example_passes_on_header",
     ),
     "frameworks": (
         f"{HOWTO}/test_celery.py",

@@ -215,8 +215,9 @@ async def test_reference_example_passes_on_header(coordinator, sagas):
         when = format_datetime(datetime(2999, 1, 1, tzinfo=UTC), usegmt=True)
         return httpx.Response(429 if len(requests) == 1 else 200, headers={"Retry-After": when})
 
-    page = (DOCS / "reference/sagas.md").read_text("utf-8")
-    [example] = [block for block in blocks(page, "python") if "retry_after" in block]
+    # This test also runs on the latest release's manual, which may have the example in its guide.
+    pages = "".join(path.read_text("utf-8") for path in DOCS.glob("*/sagas.md"))
+    [example] = [block for block in blocks(pages, "python") if "retry_after" in block]
     async with httpx.AsyncClient(
         base_url="http://127.0.0.1", transport=httpx.MockTransport(respond)
     ) as client:
