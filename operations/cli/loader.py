@@ -11,7 +11,13 @@ import logging
 import os
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
+from contextlib import (
+    AbstractAsyncContextManager,
+    asynccontextmanager,
+    contextmanager,
+    redirect_stdout,
+    suppress,
+)
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -71,6 +77,12 @@ class ConfigOptions:
         self.require_one_source()
         return self._loaded.coordinator
 
+    def load_for_service(self) -> Coordinator:
+        """Like `load_coordinator`, for a worker or relay, whose stdout is the application's."""
+        self.require_one_source()
+        self._load_with_stdout()
+        return self._loaded.coordinator
+
     def load_with_existing_log(self) -> Coordinator:
         """Return the unopened coordinator, for commands that report on the contents of its log.
 
@@ -88,6 +100,7 @@ class ConfigOptions:
         Raises:
             ConfigurationError: The file, the module or the attribute is missing or invalid.
         """
+        self._load_with_stdout()
         return self._loaded.with_serve(ConfigSource.parse_serve)
 
     def load_for_command(self) -> tuple[Coordinator, ServerConfig]:
@@ -135,7 +148,14 @@ class ConfigOptions:
 
     @cached_property  # the file may be a pipe, which can be read only once
     def _loaded(self) -> _Loaded:
-        return _load(self.config, self.application)
+        # Stdout has the command's result, such as SQL or JSON. A logging handler that the
+        # application creates for it during the import keeps writing to stderr.
+        with redirect_stdout(sys.stderr):
+            return _load(self.config, self.application)
+
+    def _load_with_stdout(self) -> None:
+        if "_loaded" not in vars(self):
+            vars(self)["_loaded"] = _load(self.config, self.application)
 
 
 class _Loaded(msgspec.Struct, frozen=True):

@@ -170,6 +170,43 @@ def test_app_import_error_is_reported(
     assert f"importing broken_of_test raised {said}" in errors
 
 
+NOISY_APPLICATION = """
+import logging
+import sys
+
+from syncpoint import Coordinator
+
+logging.basicConfig(stream=sys.stdout, level=logging.INFO, force=True)
+logging.info("logging is configured")
+print("settings are loaded")
+coordinator = Coordinator("sqlite:///log.db", cluster="shop")
+with coordinator.blocking:
+    pass
+"""
+
+
+def test_output_of_application_stays_out_of_result(tmp_path: Path) -> None:
+    (tmp_path / "noisy.py").write_text(NOISY_APPLICATION)
+    command = [sys.executable, "-m", "syncpoint", "sagas", "list", "--json"]
+    process = subprocess.run(
+        [*command, "--app", "noisy:coordinator"],
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        check=True,
+    )
+    assert json.loads(process.stdout)["sagas"] == []
+    assert "logging is configured" in process.stderr and "settings are loaded" in process.stderr
+
+
+def test_worker_leaves_output_of_application_on_stdout(tmp_path: Path) -> None:
+    (tmp_path / "noisy.py").write_text(NOISY_APPLICATION)
+    command = [sys.executable, "-m", "syncpoint", "worker", "--app", "noisy:coordinator"]
+    process = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert "no saga is defined" in process.stderr
+    assert "logging is configured" in process.stdout and "settings are loaded" in process.stdout
+
+
 class TestRecover:
     @pytest.mark.usefixtures("made_log")
     def test_reports_nothing_in_doubt(
