@@ -12,7 +12,7 @@ from unittest.mock import AsyncMock
 import flask
 import httpx
 import pytest
-from fastapi import Depends, FastAPI, HTTPException
+from fastapi import BackgroundTasks, Depends, FastAPI, HTTPException
 from sqlalchemy import Delete, NullPool, Update, create_engine, event, select, text
 from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession
@@ -256,6 +256,15 @@ async def test_fastapi_dependency_raises_unless_request_has_failed(url):
             assert (await client.post("http://shop.invalid/409")).status_code == 409
             with pytest.raises(TransactionError, match=DISCARDED):
                 await client.post("http://shop.invalid/200")
+
+
+async def test_fastapi_background_task_awaits_send(url):
+    async with open_caller(SESSIONS[-1], url) as caller:
+        background = BackgroundTasks()
+        background.add_task(caller.events.send, "orders", "sent", connection=caller.connection)
+        background.add_task(caller.connection.commit)
+        await background()
+    assert_stored(url, ["sent"], 0)
 
 
 def test_flask_teardown_raises_unless_request_has_failed(url):
