@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
+import sys
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
@@ -44,6 +45,7 @@ from .fingerprint import CallFingerprinter
 from .fingerprint_codec import CallFingerprint
 from .idempotency import ResultCodec, check_key
 from .labels import Labels, check_labels, format_function_name
+from .request_arguments import RequestArguments
 from .retries import (
     RetryCallbacks,
     backoff_delay,
@@ -211,6 +213,7 @@ def _wrap_async[F: Callable[..., Any]](
                     body.check_async_result(result, action)
                 return result
         carried: RetryCallbacks = []
+        request = body.track_request(args, kwargs)
         started = time.time()
         attempt = 1
         while True:
@@ -219,6 +222,8 @@ def _wrap_async[F: Callable[..., Any]](
             except Exception as error:
                 if not body.may_retry(action, attempt, error):
                     raise
+            if request is not None:
+                request.restore()
             options = body.options_for_retry(options, started)
             await asyncio.sleep(backoff_delay(attempt))
             attempt += 1
@@ -273,6 +278,7 @@ def _wrap_sync[F: Callable[..., Any]](
         if action in body.plain_actions:
             with BlockingTransactionScope(host, options):
                 return call(action, args, kwargs)
+        request = body.track_request(args, kwargs)
         started = time.time()
         attempt = 1
         while True:
@@ -288,6 +294,8 @@ def _wrap_sync[F: Callable[..., Any]](
             except Exception as error:
                 if not body.may_retry(action, attempt, error):
                     raise
+            if request is not None:
+                request.restore()
             options = body.options_for_retry(options, started)
             time.sleep(backoff_delay(attempt))
             attempt += 1
@@ -359,6 +367,12 @@ class _TransactionalFunction:
             name=self.display_name,
             labels=check_labels(labels(*args, **kwargs)) if callable(labels) else labels,
         )
+
+    def track_request(self, args: Any, kwargs: Any) -> RequestArguments | None:
+        """Return the arguments to restore before a retry, or None if there can be none."""
+        if self.config.attempts == 1 or "starlette" not in sys.modules:
+            return None
+        return RequestArguments((*args, *kwargs.values()))
 
     def options_for_retry(self, options: TransactionOptions, started: float) -> TransactionOptions:
         # A deadlock aborts its youngest transaction, so a retry keeps its age.

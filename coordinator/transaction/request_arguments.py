@@ -1,0 +1,79 @@
+"""Undo the changes that an aborted attempt has made to the arguments of a FastAPI endpoint.
+
+A retry gets the same objects. It would find an `UploadFile` already read, and the tasks of
+`BackgroundTasks` would run once for each attempt, also with the ids of rows that were rolled back.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable
+from typing import Any
+
+from ..model import Outcome
+from .context import get_current
+
+_TRANSACTION_ATTRIBUTE = "_syncpoint_transaction"
+
+
+class RequestArguments:
+    """The uploads and background tasks among the arguments of a call that may be retried."""
+
+    def __init__(self, arguments: Iterable[Any]) -> None:
+        self._positions: list[tuple[Any, int]] = []
+        self._task_lists: list[_TaskList] = []
+        for argument in arguments:
+            if _is_instance(argument, "starlette.background", "BackgroundTasks"):
+                if not isinstance(argument.tasks, _TaskList):
+                    argument.tasks = _TaskList(argument.tasks)
+                self._task_lists.append(argument.tasks)
+            else:
+                files = (each.file for each in _find_uploads(argument))
+                self._positions += [(file, file.tell()) for file in files if not file.closed]
+
+    def restore(self) -> None:
+        """Prepare the arguments for the next attempt."""
+        for file, position in self._positions:
+            if not file.closed:  # otherwise the retry's read raises
+                file.seek(position)
+        for tasks in self._task_lists:
+            tasks.discard_aborted()
+
+
+class _TaskList(list[Any]):
+    """A list of background tasks that notes the transaction in which each is added.
+
+    Its length before an attempt would not suffice, because concurrent calls may share the list.
+    """
+
+    def append(self, task: Any) -> None:
+        vars(task)[_TRANSACTION_ATTRIBUTE] = get_current()
+        super().append(task)
+
+    def discard_aborted(self) -> None:
+        for task in self.copy():
+            transaction = vars(task).get(_TRANSACTION_ATTRIBUTE)
+            if transaction is not None and transaction.outcome is Outcome.ABORTED:
+                self.remove(task)
+
+
+def _find_uploads(argument: Any) -> list[Any]:
+    """Return the uploads in an argument: itself, a list's items, or a model's fields."""
+    is_model = _is_instance(argument, "pydantic", "BaseModel")
+    uploads = []
+    for value in vars(argument).values() if is_model else (argument,):
+        if _is_upload(value):
+            uploads.append(value)
+        elif type(value) is list and value and _is_upload(value[0]):
+            uploads += filter(_is_upload, value)
+    return uploads
+
+
+def _is_upload(value: object) -> bool:
+    return _is_instance(value, "starlette.datastructures", "UploadFile")
+
+
+def _is_instance(value: object, module: str, name: str) -> bool:
+    """Like `isinstance`, but import no library, and evaluate no lazy proxy."""
+    kind = getattr(sys.modules.get(module), name, None)
+    return kind is not None and kind in type(value).__mro__
