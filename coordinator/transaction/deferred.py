@@ -98,6 +98,59 @@ def check_dependency(frame: FrameType | None, kind: str) -> bool:
     return True
 
 
+def check_async_dependency(frame: FrameType | None) -> None:
+    """Refuse a block around the `yield` of a dependency that FastAPI ends after its response.
+
+    Args:
+        frame: The frame of the `async with` statement, which may be in a helper of the dependency.
+
+    Raises:
+        TransactionError: The client would get its response before the commit, even if that fails.
+    """
+    generators = []
+    while frame is not None and get_package(frame) != "fastapi":
+        if get_package(frame) != "contextlib":
+            if not frame.f_code.co_flags & inspect.CO_ASYNC_GENERATOR:
+                return
+            generators.append(frame)
+        frame = frame.f_back
+    # FastAPI has no public way to the dependency that it is entering.
+    while frame is not None and frame.f_code.co_name != "_solve_generator":
+        frame = frame.f_back
+    dependency = None if frame is None else frame.f_locals.get("dependant")
+    is_late = getattr(dependency, "scope", "function") in (None, "request")
+    if is_late and all(map(_yields_in_block, generators)):
+        raise usage_error(
+            f"FastAPI ends the dependency {generators[-1].f_code.co_name}() after its response, so "
+            "a client would see success even if the commit failed: declare the dependency with "
+            "Depends(..., scope='function'), or put @coordinator.transactional on the endpoint"
+        )
+
+
+def _yields_in_block(frame: FrameType) -> bool:
+    """Return True if the `async with` block that a generator is entering contains a `yield`."""
+    bytecode: Any = dis.Bytecode(frame.f_code)
+    instructions = list(bytecode)
+
+    def find_handler(offset: int) -> int | None:
+        entries = (each for each in bytecode.exception_entries if each.start <= offset < each.end)
+        return next((each.target for each in entries), None)
+
+    # The block's exception handler covers its body, which begins where the `await` has ended.
+    ahead = (each for each in instructions if each.offset > frame.f_lasti)
+    if not any(each.opname == "END_SEND" for each in ahead):
+        return False
+    block_handler = find_handler(next(ahead).offset)
+    for instruction in instructions:
+        if instruction.argrepr == "INTRINSIC_ASYNC_GEN_WRAP":
+            handler = find_handler(instruction.offset)
+            while handler is not None and handler != block_handler:
+                handler = find_handler(handler)  # that of the enclosing statement
+            if handler is not None:
+                return True
+    return False
+
+
 def announce_to_request(block: SnapshotBlock) -> None:
     """Add the block of a `def` dependency to `request_snapshots` in the task of its request."""
     # anyio has no public way from its worker thread to the task that waits for it.
