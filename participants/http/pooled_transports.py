@@ -13,6 +13,8 @@ from typing import cast
 
 import httpx
 
+from syncpoint.coordinator.errors import ConfigurationError
+
 from .connection_pool import (
     MAX_CONNECTIONS,
     MAX_IDLE_CONNECTIONS,
@@ -35,6 +37,7 @@ class PooledTransport(httpx.AsyncBaseTransport):
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         """Send a request. Its connection is in use until the response is closed."""
+        _check_request(request)
         origin = (request.url.scheme, request.url.netloc)
         try:
             connection = await self._pool.acquire(origin, get_pool_timeout(request))
@@ -106,6 +109,7 @@ class BlockingPooledTransport(httpx.BaseTransport):
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
         """Send a request. Its connection is in use until the response is closed."""
+        _check_request(request)
         timeout = get_pool_timeout(request)
         if not self._slots.acquire(timeout=None if timeout == float("inf") else timeout):
             raise httpx.PoolTimeout(describe_pool_timeout(timeout))
@@ -163,3 +167,11 @@ def get_pool_timeout(request: httpx.Request) -> float | None:
     """Return the seconds for which a request may wait for a connection."""
     timeout: float | None = request.extensions.get("timeout", {}).get("pool")
     return timeout
+
+
+def _check_request(request: object) -> None:
+    if not isinstance(request, httpx.Request):  # httpx would fail an assertion without a message
+        raise ConfigurationError(
+            f"the transport of Services works only with httpx, but got a request of "
+            f"{type(request).__module__}: give it to httpx.AsyncClient or httpx.Client"
+        )

@@ -209,8 +209,13 @@ def explain_other_service(recorded: SagaStart, service: str) -> str:
 
 def validate_saga_id(saga_id: object) -> str:
     """Return the id, or raise `ConfigurationError`."""
+    if not isinstance(saga_id, str):
+        raise invalid_data_error(
+            f"a saga's id is text, not {type(saga_id).__name__} ({saga_id!r:.80}): convert it, for "
+            "instance with str()"
+        )
     try:
-        size = len(saga_id.encode()) if isinstance(saga_id, str) else 0
+        size = len(saga_id.encode())
     except UnicodeEncodeError:  # a lone surrogate
         size = 0
     if not 0 < size <= MAX_SAGA_ID_BYTES:

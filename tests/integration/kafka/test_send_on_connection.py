@@ -380,7 +380,7 @@ async def test_earlier_session_on_connection_joins_at_any_first_use(url, first_u
             if ending == "commit":
                 await caller.run_global(write)
             else:
-                with pytest.raises(TransactionAborted, match="not committed"):
+                with pytest.raises(TransactionAborted, match=r"not committed.*also after send\(\)"):
                     await caller.run_global(write)
             session.commit()
     count = int(ending == "commit")

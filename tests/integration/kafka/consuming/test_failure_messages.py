@@ -10,15 +10,20 @@ import math
 import msgspec
 import pytest
 from aiokafka import AIOKafkaProducer
+from sqlalchemy import NullPool, text
+from sqlalchemy.exc import IntegrityError
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from syncpoint import TransactionError
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint.participants.kafka.consumer import partitions, position_rows, status
 from syncpoint.participants.kafka.consumer.masking import MAX_MESSAGE_CHARACTERS
 from syncpoint.participants.postgres.managed.base import forbidden_method_message
+from syncpoint.postgres import PostgreSQL
 from tests.support.marks import long
 from tests.support.operations.server_app import ServerHarness
 from tests.support.participants.kafka.consuming import ConsumingService
+from tests.support.participants.postgres.orm import sqlalchemy_url
 from tests.support.waiting import PATIENCE, until
 
 PERSONAL = "ada-lovelace"
@@ -72,9 +77,9 @@ async def test_message_is_masked_and_reaches_only_operators(orders, service, tmp
     for role in (Role.OPERATOR, Role.APP, Role.READER):
         client = harness.client(harness.token(role))
         for path in (page, f"/api/v1{page}"):
-            text = (await client.get(path)).text
-            assert "ValueError" in text
-            assert (PERSONAL in text) == (role is Role.OPERATOR)
+            body = (await client.get(path)).text
+            assert "ValueError" in body
+            assert (PERSONAL in body) == (role is Role.OPERATOR)
         assert f"<b>{PERSONAL}" not in (await client.get(page)).text
         for path in ("/metrics", "/api/v1/overview", "/api/v1/consumers", "/api/v1/members"):
             assert PERSONAL not in (await client.get(path)).raise_for_status().text
@@ -160,3 +165,27 @@ async def test_rejected_value_names_its_field_only_in_the_stored_message(orders,
     assert "json_values.py" in first.reason and "is not a valid Order" in first.reason
     assert PERSONAL not in caplog.text
     assert f"unknown field `{PERSONAL}`" in (await read_failure(service))[1]
+
+
+async def test_error_that_handler_has_caught_is_reported_with_its_fix(orders, caplog):
+    engine = create_async_engine(sqlalchemy_url(orders.url, "psycopg"), poolclass=NullPool)
+    orders.query("CREATE TABLE customer (name text PRIMARY KEY)")
+
+    async def handle(record):
+        async with AsyncSession(engine) as session:
+            try:
+                await session.execute(
+                    text("INSERT INTO customer VALUES (:name), (:name)"), {"name": PERSONAL}
+                )
+            except IntegrityError:
+                await session.rollback()
+
+    await orders.produce([0])
+    database = PostgreSQL("shop", engine, auto_enlist="strict")
+    async with ConsumingService(orders, database) as service, service.running(handle, attempts=2):
+        await until(lambda: "has given up" in caplog.text)
+    [attempt] = list_attempts(caplog)
+    assert "SQLSTATE 23505" in attempt.reason
+    assert "aborted the transaction although it was caught" in attempt.reason
+    assert 'join_transaction_mode="create_savepoint"' in attempt.reason
+    assert PERSONAL not in caplog.text

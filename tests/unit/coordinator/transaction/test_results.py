@@ -77,12 +77,26 @@ async def test_unrecordable_result_aborts(shop: Coordinator, stock: Memory) -> N
     assert await place("a", [1, "two"]) == [1, "two"], "the failures had freed the key"
 
 
+async def test_missing_key_is_not_to_be_converted_to_text(shop: Coordinator) -> None:
+    @shop.transactional(idempotency_key=lambda header: header)
+    async def place(header: str | None) -> None: ...
+
+    with pytest.raises(ConfigurationError, match="is None: require a key") as raised:
+        await place(None)
+    assert "str()" not in str(raised.value), "all calls without a key would share the key 'None'"
+
+
+class Summary(BaseModel):
+    number: int
+
+
 @pytest.mark.parametrize(
     ("returns", "result", "says"),
     [
         (int, "seven", "Expected `int`, got `str`"),
         (Any, Receipt(7, []), "a Receipt would come back as a dict: annotate"),
         (dict, {"lines": [Receipt(7, [])]}, r"a Receipt .* at `\$\['lines'\]\[0\]`"),
+        (Summary, Receipt(7, []), r"annotate Receipt, or convert it with Summary\.model_validate"),
         (list[int], (1, 2), "a tuple would come back as a list"),
         ("Unknown", 7, "name 'Unknown' is not defined. Import"),
     ],

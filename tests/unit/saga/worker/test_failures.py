@@ -194,10 +194,15 @@ async def test_exception_during_replay_is_reported() -> None:
             await handle.result()
 
 
-@pytest.mark.parametrize("saga_id", ["", "x" * 513, "half \ud800", 42])
+@pytest.mark.parametrize("saga_id", ["", "x" * 513, "half \ud800"])
 async def test_invalid_saga_id_is_rejected(shop: Shop, saga_id: str) -> None:
     with pytest.raises(ConfigurationError, match="a saga's id is text of 1 to 512 bytes"):
         await shop.place_order.with_id(saga_id).start(Order("ada"))
+
+
+async def test_number_as_saga_id_is_rejected_with_fix(shop: Shop) -> None:
+    with pytest.raises(ConfigurationError, match=r"is text, not int \(42\): .* with str\(\)"):
+        await shop.place_order.with_id(42).start(Order("ada"))
 
 
 def test_none_is_rejected_as_saga_id(shop: Shop) -> None:
