@@ -17,6 +17,7 @@ import pytest
 from fastapi import Depends
 from sqlalchemy.ext.asyncio import AsyncSession
 
+from syncpoint import TransactionError
 from syncpoint.testing import assert_atomic, lose_response, unreachable, vote_no
 from tests.integration.howto.serving import BALANCE, ExampleDatabases, load
 from tests.support.held_clock import clock_held
@@ -228,5 +229,5 @@ async def test_fastapi_dependency_commits_before_response_only_in_function_scope
     example.app.post("/too-late", dependencies=[Depends(begun)])(endpoint)
     with vote_no(example.ledger):
         assert (await client.post("/in-time")).status_code == 409
-    with vote_no(example.ledger), pytest.raises(RuntimeError, match="response already started"):
+    with pytest.raises(TransactionError, match="scope='function'"):
         await client.post("/too-late")

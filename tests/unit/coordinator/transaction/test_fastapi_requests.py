@@ -9,7 +9,7 @@ from io import BytesIO
 
 import httpx
 import pytest
-from fastapi import BackgroundTasks, Depends, FastAPI, UploadFile
+from fastapi import BackgroundTasks, Depends, FastAPI, HTTPException, UploadFile
 from pydantic import BaseModel
 
 from syncpoint import Coordinator, Sagas, TransactionAborted, TransactionError
@@ -243,6 +243,30 @@ async def test_dependency_may_join_transaction_of_its_caller(shop, stock):
     async with shop, shop.transaction():
         await post(endpoint, Depends(create_dependency(shop, "direct")))
     assert stock.committed == {"chair": 1}
+
+
+@pytest.mark.parametrize("checks_status", [False, True])
+async def test_middleware_commits_error_response_unless_it_raises(shop, stock, checks_status):
+    app = FastAPI()
+
+    @app.post("/")
+    async def order():
+        await stock.put("chair", 1)
+        raise HTTPException(402)
+
+    @app.middleware("http")
+    async def run_in_transaction(request, call_next):
+        with suppress(LookupError):
+            async with shop.transaction():
+                response = await call_next(request)
+                if checks_status and response.status_code >= 400:
+                    raise LookupError
+        return response
+
+    transport = httpx.ASGITransport(app)
+    async with shop, httpx.AsyncClient(transport=transport, base_url="http://shop") as client:
+        assert (await client.post("/")).status_code == 402
+    assert stock.committed == ({} if checks_status else {"chair": 1})
 
 
 @pytest.fixture
