@@ -21,6 +21,7 @@ class Break(NamedTuple):
 
 HOWTO = "tests/integration/howto"
 DJANGO_TESTS = f"{HOWTO}/test_django_page.py"
+FASTAPI_TESTS = f"{HOWTO}/test_fastapi.py"
 KAFKA_TESTS = f"{HOWTO}/test_kafka_page.py"
 MIGRATION_TESTS = f"{HOWTO}/test_migrations_page.py"
 OPERATIONS_TESTS = f"{HOWTO}/test_operations_pages.py"
@@ -41,6 +42,20 @@ def declare_error(path: str, saga: str) -> Edit:
 
 
 BREAKS = {
+    f"{FASTAPI_TESTS}::test_fastapi_dependency_commits_before_response_only_in_function_scope": (
+        Break(
+            "Depends(..., scope='function')",
+            (
+                Edit(FASTAPI_TESTS, "[Depends(begun)]", '[Depends(begun, scope="function")]'),
+                Edit(
+                    FASTAPI_TESTS,
+                    ', pytest.raises(RuntimeError, match="response already started"):\n'
+                    '        await client.post("/too-late")',
+                    ':\n        assert (await client.post("/too-late")).status_code == 409',
+                ),
+            ),
+        )
+    ),
     f"{KAFKA_TESTS}::test_relay_task_and_command_publish_the_outbox[default]": RELAY_COMMAND,
     f"{KAFKA_TESTS}::test_relay_task_and_command_publish_the_outbox[partitioner]": RELAY_COMMAND,
     f"{OPERATIONS_TESTS}::test_documented_commands_are_accepted[deployment]": Break(
