@@ -1,4 +1,4 @@
-"""Call a function when the application imports a module, without importing that module first."""
+"""Follow the optional libraries that the application imports, without importing them first."""
 
 from __future__ import annotations
 
@@ -10,6 +10,11 @@ from types import ModuleType
 from typing import Any
 
 _callbacks: dict[str, Callable[[], None]] = {}
+
+
+def has_class(value: object, module: str, name: str) -> bool:
+    """Like `isinstance`, but import no library, and evaluate no proxy such as `current_app`."""
+    return getattr(sys.modules.get(module), name, None) in type(value).__mro__
 
 
 def call_when_imported(name: str, callback: Callable[[], None]) -> None:

@@ -8,7 +8,7 @@ import dis
 import functools
 import inspect
 from collections.abc import AsyncIterator, Iterator
-from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType
+from types import AsyncGeneratorType, CodeType, CoroutineType, FrameType, GeneratorType
 from typing import Any
 
 from ..errors import usage_error
@@ -31,7 +31,7 @@ async def _async_sample() -> AsyncIterator[None]:
 _CONTEXT_MANAGER_CODES = (_sample.__code__, _async_sample.__code__)
 CONTEXT_MANAGER_TYPES = (type(_sample()), type(_async_sample()))
 DEFERRED_TYPES = frozenset(
-    (GeneratorType, AsyncGeneratorType, CoroutineType, *CONTEXT_MANAGER_TYPES)
+    (GeneratorType, AsyncGeneratorType, CodeType, CoroutineType, *CONTEXT_MANAGER_TYPES)
 )
 """The types of the results that hold a function's body which has yet to run."""
 
@@ -119,7 +119,7 @@ def check_async_dependency(frame: FrameType | None) -> None:
         frame = frame.f_back
     dependency = None if frame is None else frame.f_locals.get("dependant")
     is_late = getattr(dependency, "scope", "function") in (None, "request")
-    if is_late and all(map(_yields_in_block, generators)):
+    if is_late and all(_yields_in_block(each.f_code, each.f_lasti) for each in generators):
         raise usage_error(
             f"FastAPI ends the dependency {generators[-1].f_code.co_name}() after its response, so "
             "a client would see success even if the commit failed: declare the dependency with "
@@ -127,9 +127,10 @@ def check_async_dependency(frame: FrameType | None) -> None:
         )
 
 
-def _yields_in_block(frame: FrameType) -> bool:
-    """Return True if the `async with` block that a generator is entering contains a `yield`."""
-    bytecode: Any = dis.Bytecode(frame.f_code)
+@functools.lru_cache(256)
+def _yields_in_block(code: CodeType, position: int) -> bool:
+    """Return True if the `async with` block that is entered at a position contains a `yield`."""
+    bytecode: Any = dis.Bytecode(code)
     instructions = list(bytecode)
 
     def find_handler(offset: int) -> int | None:
@@ -137,7 +138,7 @@ def _yields_in_block(frame: FrameType) -> bool:
         return next((each.target for each in entries), None)
 
     # The block's exception handler covers its body, which begins where the `await` has ended.
-    ahead = (each for each in instructions if each.offset > frame.f_lasti)
+    ahead = (each for each in instructions if each.offset > position)
     if not any(each.opname == "END_SEND" for each in ahead):
         return False
     block_handler = find_handler(next(ahead).offset)

@@ -6,11 +6,11 @@ A retry gets the same objects. It would find an `UploadFile` already read, and t
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterable
 from typing import Any
 
 from ..model import Outcome
+from ..runtime.import_hook import has_class
 from .context import get_current
 
 _TRANSACTION_ATTRIBUTE = "_syncpoint_transaction"
@@ -23,7 +23,7 @@ class RequestArguments:
         self._positions: list[tuple[Any, int]] = []
         self._task_lists: list[_TaskList] = []
         for argument in arguments:
-            if _is_instance(argument, "starlette.background", "BackgroundTasks"):
+            if has_class(argument, "starlette.background", "BackgroundTasks"):
                 if not isinstance(argument.tasks, _TaskList):
                     argument.tasks = _TaskList(argument.tasks)
                 self._task_lists.append(argument.tasks)
@@ -59,7 +59,7 @@ class _TaskList(list[Any]):
 
 def _find_uploads(argument: Any) -> list[Any]:
     """Return the uploads in an argument: itself, a list's items, or a model's fields."""
-    is_model = _is_instance(argument, "pydantic", "BaseModel")
+    is_model = has_class(argument, "pydantic", "BaseModel")
     uploads = []
     for value in vars(argument).values() if is_model else (argument,):
         if _is_upload(value):
@@ -70,10 +70,4 @@ def _find_uploads(argument: Any) -> list[Any]:
 
 
 def _is_upload(value: object) -> bool:
-    return _is_instance(value, "starlette.datastructures", "UploadFile")
-
-
-def _is_instance(value: object, module: str, name: str) -> bool:
-    """Like `isinstance`, but import no library, and evaluate no lazy proxy."""
-    kind = getattr(sys.modules.get(module), name, None)
-    return kind is not None and kind in type(value).__mro__
+    return has_class(value, "starlette.datastructures", "UploadFile")

@@ -7,12 +7,12 @@ function without a transaction, and its sessions would commit on their own.
 from __future__ import annotations
 
 import inspect
-import sys
 from collections.abc import Callable
 from typing import Any
 
 from ..errors import ConfigurationError
 from ..runtime.frames import is_syncpoint_frame, iter_frames
+from ..runtime.import_hook import has_class
 
 
 def ensure_not_routed(function: Callable[..., Any]) -> None:
@@ -38,18 +38,12 @@ def ensure_not_routed(function: Callable[..., Any]) -> None:
 
 def _get_last_endpoint(value: Any) -> Any:
     """Return the function of the latest route of an application, router or blueprint, or None."""
-    if _is_instance(value, "fastapi", "FastAPI") or _is_instance(value, "fastapi", "APIRouter"):
+    if has_class(value, "fastapi", "FastAPI") or has_class(value, "fastapi", "APIRouter"):
         return getattr(value.routes[-1], "endpoint", None) if value.routes else None
-    if _is_instance(value, "flask", "Flask"):
+    if has_class(value, "flask", "Flask"):
         return next(reversed(value.view_functions.values()), None)
-    if _is_instance(value, "flask", "Blueprint") and value.deferred_functions:
+    if has_class(value, "flask", "Blueprint") and value.deferred_functions:
         registration = value.deferred_functions[-1]
         if inspect.isfunction(registration):
             return inspect.getclosurevars(registration).nonlocals.get("view_func")
     return None
-
-
-def _is_instance(value: object, module: str, name: str) -> bool:
-    """Like `isinstance`, but import no framework, and evaluate no proxy such as `current_app`."""
-    kind = getattr(sys.modules.get(module), name, None)
-    return isinstance(kind, type) and issubclass(type(value), kind)
