@@ -14,6 +14,7 @@ from typing import Any
 from ..errors import usage_error
 from ..runtime.callers import find_waiting_task
 from ..runtime.frames import get_package, iter_frames
+from ..runtime.import_hook import has_class
 from .context import SnapshotBlock, request_snapshots
 
 
@@ -31,9 +32,12 @@ async def _async_sample() -> AsyncIterator[None]:
 _CONTEXT_MANAGER_CODES = (_sample.__code__, _async_sample.__code__)
 CONTEXT_MANAGER_TYPES = (type(_sample()), type(_async_sample()))
 DEFERRED_TYPES = frozenset(
-    (GeneratorType, AsyncGeneratorType, CodeType, CoroutineType, *CONTEXT_MANAGER_TYPES)
+    (GeneratorType, AsyncGeneratorType, CoroutineType, *CONTEXT_MANAGER_TYPES)
 )
 """The types of the results that hold a function's body which has yet to run."""
+
+_ENTERING_FUNCTIONS = ("__aenter__", "enter_async_context")
+_ROLLBACK_MODULE = "syncpoint.coordinator.testing.rollback"
 
 _COLLECTIONS: tuple[Any, ...] = ([], (), set(), {}, {}.values(), {}.items())
 _IN_MEMORY_TYPES = {*map(type, _COLLECTIONS), *(type(iter(each)) for each in _COLLECTIONS)}
@@ -109,16 +113,23 @@ def check_async_dependency(frame: FrameType | None) -> None:
     """
     generators = []
     while frame is not None and get_package(frame) != "fastapi":
-        if get_package(frame) != "contextlib":
-            if not frame.f_code.co_flags & inspect.CO_ASYNC_GENERATOR:
-                return
-            generators.append(frame)
+        if frame.f_globals.get("__name__") == _ROLLBACK_MODULE:
+            return  # it never commits
+        is_contextlib = get_package(frame) == "contextlib"
+        if frame.f_code.co_flags & inspect.CO_ASYNC_GENERATOR:
+            if not is_contextlib:
+                generators.append(frame)
+        elif not (is_contextlib and frame.f_code.co_name in _ENTERING_FUNCTIONS):
+            return  # the block is in a function, or around one as its decorator
         frame = frame.f_back
     # FastAPI has no public way to the dependency that it is entering.
     while frame is not None and frame.f_code.co_name != "_solve_generator":
         frame = frame.f_back
-    dependency = None if frame is None else frame.f_locals.get("dependant")
-    is_late = getattr(dependency, "scope", "function") in (None, "request")
+    if frame is None or frame.f_back is None:
+        return
+    if has_class(frame.f_back.f_locals.get("request"), "starlette.websockets", "WebSocket"):
+        return  # it has no response
+    is_late = getattr(frame.f_locals.get("dependant"), "scope", "function") in (None, "request")
     if is_late and all(_yields_in_block(each.f_code, each.f_lasti) for each in generators):
         raise usage_error(
             f"FastAPI ends the dependency {generators[-1].f_code.co_name}() after its response, so "

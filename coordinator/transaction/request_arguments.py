@@ -7,13 +7,12 @@ A retry gets the same objects. It would find an `UploadFile` already read, and t
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any
 
 from ..model import Outcome
 from ..runtime.import_hook import has_class
 from .context import get_current
-
-_TRANSACTION_ATTRIBUTE = "_syncpoint_transaction"
 
 
 class RequestArguments:
@@ -21,12 +20,12 @@ class RequestArguments:
 
     def __init__(self, arguments: Iterable[Any]) -> None:
         self._positions: list[tuple[Any, int]] = []
-        self._task_lists: list[_TaskList] = []
+        self._task_lists: list[tuple[_TaskList, int]] = []
         for argument in arguments:
             if has_class(argument, "starlette.background", "BackgroundTasks"):
                 if not isinstance(argument.tasks, _TaskList):
                     argument.tasks = _TaskList(argument.tasks)
-                self._task_lists.append(argument.tasks)
+                self._task_lists.append((argument.tasks, len(argument.tasks.additions)))
             else:
                 files = (each.file for each in _find_uploads(argument))
                 self._positions += [(file, file.tell()) for file in files if not file.closed]
@@ -36,8 +35,8 @@ class RequestArguments:
         for file, position in self._positions:
             if not file.closed:  # otherwise the retry's read raises
                 file.seek(position)
-        for tasks in self._task_lists:
-            tasks.discard_aborted()
+        for tasks, earlier_additions in self._task_lists:
+            tasks.discard_aborted(earlier_additions)
 
 
 class _TaskList(list[Any]):
@@ -46,15 +45,28 @@ class _TaskList(list[Any]):
     Its length before an attempt would not suffice, because concurrent calls may share the list.
     """
 
+    def __init__(self, replaced: list[Any]) -> None:
+        super().__init__(replaced)
+        self.additions: list[tuple[Any, Any]] = []
+        """Each task that was appended, with its transaction or None."""
+        self._replaced = replaced
+        """Starlette is already running this list if the call is itself a background task."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return list, (self.copy(),)  # a transaction cannot be pickled or copied
+
     def append(self, task: Any) -> None:
-        vars(task)[_TRANSACTION_ATTRIBUTE] = get_current()
+        self.additions.append((task, get_current()))
+        self._replaced.append(task)
         super().append(task)
 
-    def discard_aborted(self) -> None:
-        for task in self.copy():
-            transaction = vars(task).get(_TRANSACTION_ATTRIBUTE)
+    def discard_aborted(self, start: int) -> None:
+        """Remove the tasks of aborted transactions, from an index of `additions` onwards."""
+        for task, transaction in self.additions[start:]:
             if transaction is not None and transaction.outcome is Outcome.ABORTED:
-                self.remove(task)
+                for tasks in (self, self._replaced):
+                    with suppress(ValueError):  # an earlier retry has removed it
+                        tasks.remove(task)
 
 
 def _find_uploads(argument: Any) -> list[Any]:

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import pickle
 import warnings
 from contextlib import asynccontextmanager, suppress
 from io import BytesIO
 
 import httpx
 import pytest
-from fastapi import BackgroundTasks, Depends, FastAPI, HTTPException, UploadFile
+from fastapi import BackgroundTasks, Depends, FastAPI, HTTPException, UploadFile, WebSocket
 from pydantic import BaseModel
 
 from syncpoint import Coordinator, Sagas, TransactionAborted, TransactionError
 from syncpoint.participants.memory import Memory
-from syncpoint.testing import rolled_back_blocking, vote_no
+from syncpoint.testing import rolled_back, rolled_back_blocking, vote_no
 from tests.support.waiting import until
 
 with warnings.catch_warnings(action="ignore"):  # it prefers httpx2
@@ -127,6 +128,61 @@ async def test_retry_keeps_background_tasks_of_concurrent_call(shop):
     assert mailed == ["welcome", 2]
 
 
+@pytest.mark.parametrize("failures", [0, 1])
+async def test_background_task_with_attempts_can_add_a_task(shop, failures):
+    attempts = iter((0, 1))
+    mailed = []
+
+    @shop.transactional(attempts=2)
+    async def order(background):
+        attempt = next(attempts)
+        background.add_task(mailed.append, attempt)
+        if attempt < failures:
+            raise TransactionAborted("deadlock", retryable=True)
+
+    async def endpoint(background: BackgroundTasks):
+        background.add_task(order, background)
+
+    async with shop:
+        await post(endpoint)
+    assert mailed == [failures]
+
+
+async def test_retry_keeps_background_tasks_of_earlier_failed_call(shop):
+    attempts = iter((1, 2))
+    mailed = []
+
+    @shop.transactional(attempts=2)
+    async def pay(background):
+        background.add_task(mailed.append, "declined")
+        raise LookupError
+
+    @shop.transactional(attempts=2)
+    async def cancel(background):
+        if next(attempts) == 1:
+            raise TransactionAborted("deadlock", retryable=True)
+
+    async def endpoint(background: BackgroundTasks):
+        with suppress(LookupError):
+            await pay(background)
+        await cancel(background)
+
+    async with shop:
+        await post(endpoint)
+    assert mailed == ["declined"]
+
+
+async def test_background_tasks_can_be_pickled_after_call_with_attempts(shop):
+    @shop.transactional(attempts=2)
+    async def order(background):
+        background.add_task(print, "chair")
+
+    background = BackgroundTasks()
+    async with shop:
+        await order(background)
+    assert [task.args for task in pickle.loads(pickle.dumps(background)).tasks] == [("chair",)]
+
+
 class Form(BaseModel):
     cover: UploadFile
     pages: list[UploadFile]
@@ -212,7 +268,12 @@ async def test_dependency_may_commit_before_and_after_its_yield(shop, stock):
         async with shop.transaction():
             yield
 
+    @atomic()
+    async def register():
+        await stock.put("decorated", 1)
+
     async def audit():
+        await register()
         try:
             async with shop.transaction():
                 try:
@@ -233,7 +294,34 @@ async def test_dependency_may_commit_before_and_after_its_yield(shop, stock):
 
     async with shop:
         await post(endpoint, Depends(audit))
-    assert set(stock.committed) == {"before", "helper", "endpoint", "after"}
+    assert set(stock.committed) == {"decorated", "before", "helper", "endpoint", "after"}
+
+
+async def test_dependency_may_roll_back_after_response(shop, stock):
+    async def isolate():
+        async with rolled_back(shop):
+            yield
+
+    async def endpoint():
+        await stock.put("chair", 1)
+
+    async with shop:
+        await post(endpoint, Depends(isolate))
+    assert stock.committed == {}
+
+
+async def test_dependency_of_websocket_needs_no_scope(shop, stock):
+    app = FastAPI()
+
+    @app.websocket("/", dependencies=[Depends(create_dependency(shop, "direct"))])
+    async def endpoint(websocket: WebSocket):
+        await stock.put("chair", 1)
+
+    messages = asyncio.Queue()
+    scope = {"type": "websocket", "path": "/", "query_string": b"", "headers": []}
+    async with shop:
+        await app(scope, messages.get, messages.put)
+    assert stock.committed == {"chair": 1}
 
 
 async def test_dependency_may_join_transaction_of_its_caller(shop, stock):
