@@ -6,6 +6,7 @@ code may also pass a coroutine to an event loop, so the check reads the caller's
 
 from __future__ import annotations
 
+import dis
 import sys
 from collections.abc import Callable
 from functools import wraps
@@ -25,7 +26,7 @@ def reject_if_discarded(call: str, blocking_call: str) -> None:
     frame = sys._getframe(1).f_back
     while frame is not None and _find_next_instruction(frame) == "RETURN_VALUE":
         frame = frame.f_back
-    if frame is not None and _find_next_instruction(frame) == "POP_TOP":
+    if frame is not None and _find_next_instruction(frame) == "POP_TOP" and not _collects(frame):
         raise ConfigurationError(
             f"{call} is asynchronous, and would never run, because synchronous code discards its "
             f"coroutine. Fix: call {blocking_call}"
@@ -51,3 +52,14 @@ def _find_next_instruction(frame: FrameType) -> str:
     # Under specialization, `f_lasti` may point into the cache entries that follow the call.
     following = (opname[code] for code in frame.f_code.co_code[frame.f_lasti + 2 :: 2])
     return next((name for name in following if name != "CACHE"), "")
+
+
+def _collects(frame: FrameType) -> bool:
+    """Return True in a call such as `extend(map(...))`, which keeps results and has no frame."""
+    *earlier, call = (
+        (each.argval, each.positions and (each.positions.lineno, each.positions.col_offset))
+        for each in dis.get_instructions(frame.f_code)
+        if each.offset <= frame.f_lasti
+    )
+    # In the source, a method's lookup begins where its call does.
+    return any(name in ("extend", "update") for name, start in earlier if start == call[1])

@@ -57,6 +57,18 @@ def test_call_can_be_handed_to_a_loop() -> None:
             runner.run(coordinator.close())
 
 
+def test_calls_can_be_collected_with_map() -> None:
+    in_list = []
+    in_set = set()
+    in_list.extend(map(sagas.enqueue, ["approve"]))
+    in_set.update(map(coordinator.abort, ["id"]))
+    for coroutine in (*in_list, *in_set):
+        assert inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED
+        coroutine.close()
+    with pytest.raises(ConfigurationError, match="would never run"):
+        sagas.enqueue("approve", {}.update())
+
+
 def test_checked_methods_are_coroutine_functions() -> None:
     assert inspect.iscoroutinefunction(coordinator.recover)
     assert inspect.iscoroutinefunction(sagas.handle("order-1").cancel)
