@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Any
 
 from ..errors import ConfigurationError
@@ -24,16 +25,22 @@ def ensure_not_routed(function: Callable[..., Any]) -> None:
     if original.__code__ not in frame.f_code.co_consts:
         return  # it was defined elsewhere
     variables = [*frame.f_locals.values(), *frame.f_globals.values()]
-    if any(value is function for value in variables):
-        return  # its definition is complete, so the caller wants a transactional variant
     for value in variables:
-        endpoint = _get_last_endpoint(value)
+        cls: type = type(value)
+        endpoint = _get_last_endpoint(value) if _may_have_routes(cls) else None
         if endpoint is not None and inspect.unwrap(endpoint) is original:
+            if any(each is function or each is endpoint for each in variables):
+                return  # its definition is complete, so the caller wants a transactional variant
             name = original.__name__
             raise ConfigurationError(
                 f"{name} is already registered as a route, so its requests would run without a "
                 f"transaction: write @coordinator.transactional last, directly above `def {name}`"
             )
+
+
+@lru_cache(1024)  # a nested function is decorated for each call of the enclosing one
+def _may_have_routes(cls: type) -> bool:
+    return any(str(each.__module__).startswith(("fastapi.", "flask.")) for each in cls.__mro__)
 
 
 def _get_last_endpoint(value: Any) -> Any:

@@ -6,7 +6,7 @@ import asyncio
 import re
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from functools import partial, wraps
 from textwrap import indent
 from typing import Any
 
@@ -113,6 +113,7 @@ def test_decorator_accepts_routes_that_lose_no_transaction(
     def restock() -> None:
         stock.blocking.put("c", 3)
 
+    shop.transactional(wraps(restock)(lambda: None))
     with shop.blocking:
         reserve()
         shop.transactional(restock)()
