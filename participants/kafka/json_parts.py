@@ -12,6 +12,8 @@ from uuid import UUID
 from syncpoint.coordinator.values import records
 
 _SKIPPED = frozenset({str, int, float, bool, type(None), date, datetime, UUID})
+_MAPPINGS = (dict, frozendict)
+_COLLECTIONS = (list, tuple, set, frozenset, deque)
 
 
 class RecordingIterator:
@@ -19,6 +21,7 @@ class RecordingIterator:
 
     def __init__(self, source: Iterator[object], recordings: list[RecordingIterator]) -> None:
         self.items: list[object] = []
+        self.is_exhausted = False
         self._source = source
         self._recordings = recordings
 
@@ -26,7 +29,11 @@ class RecordingIterator:
         return self
 
     def __next__(self) -> object:
-        holder = [next(self._source)]  # the item itself may need a replacement
+        try:
+            holder = [next(self._source)]  # the item itself may need a replacement
+        except StopIteration:
+            self.is_exhausted = True
+            raise
         record_iterators(holder, self._recordings)
         self.items += holder
         return holder[0]
@@ -35,10 +42,15 @@ class RecordingIterator:
 def record_iterators(value: object, recordings: list[RecordingIterator]) -> None:
     """Replace each lazy iterable in a value by a recording, and add that to `recordings`."""
     for holder, key, part in walk(value):
-        is_lazy = isinstance(part, GeneratorType) or type(part).__name__ == "ValidatorIterator"
-        if not is_lazy or isinstance(holder, tuple | set | frozenset | frozendict):
+        if type(part) is RecordingIterator and part.is_exhausted:  # the value is sent again
+            source = iter(part.items)
+        elif type(part) is GeneratorType or type(part).__name__ == "ValidatorIterator":
+            source = part
+        else:
             continue
-        recordings.append(RecordingIterator(part, recordings))
+        if isinstance(holder, tuple | set | frozenset | frozendict):
+            continue
+        recordings.append(RecordingIterator(source, recordings))
         if isinstance(holder, list | deque | dict):
             holder[key] = recordings[-1]
         else:
@@ -59,11 +71,14 @@ def walk(value: object) -> Iterator[tuple[Any, Any, Any]]:
 
 
 def _list_items(holder: Any) -> Iterable[tuple[Any, object]]:
-    if isinstance(holder, dict | frozendict):
+    if isinstance(holder, _MAPPINGS):
         return list(holder.items())
-    if isinstance(holder, list | tuple | set | frozenset | deque):
+    if isinstance(holder, _COLLECTIONS):
         return list(enumerate(holder))
     names = records.field_names(type(holder)) or ()
     if names and hasattr(holder, "__dict__"):  # `getattr` would load an expired attribute
-        return [(name, vars(holder).get(name)) for name in names]
+        attributes = vars(holder)
+        if _SKIPPED.issuperset(map(type, attributes.values())):  # the common case
+            return ()
+        return [(name, attributes.get(name)) for name in names]
     return [(name, getattr(holder, name, None)) for name in names]

@@ -245,6 +245,14 @@ def test_long_number_has_the_type_of_its_own_member_of_a_union(value_type, kind,
     assert dict(event)["amount"] == amount_type(amount)
 
 
+def test_model_with_iterable_can_be_sent_twice():
+    class Pallet(pydantic.BaseModel, frozen=True):
+        layers: Iterable[Iterable[int]]
+
+    pallet = Pallet(layers=[[1, 2], [3]])
+    assert [encode_json(pallet, None) for _ in range(3)] == 3 * [b'{"layers":[[1,2],[3]]}']
+
+
 class Reading(pydantic.BaseModel):
     amount: float
 
