@@ -71,6 +71,7 @@ from .testing import (
     is_in_test_case,
     reject_snapshot_write,
 )
+from .unenlisted import uses_cache
 
 _DRIVER_METHODS = ("copy", "stream", "copy_expert", "copy_from", "copy_to")
 """The methods of a driver's cursor that run a statement without Django's `execute_wrappers`."""
@@ -461,7 +462,9 @@ class _ConnectionHooks:
     def _note_work_under_lock(self, statement: str) -> None:
         connection = self.connection
         blocks = [each for each in connection.atomic_blocks if not each._from_testcase]
-        if blocks and is_certain_write(statement, connection.vendor) and not is_in_log_handler():
+        if not blocks or not is_certain_write(statement, connection.vendor):
+            return
+        if not (uses_cache(connection, statement) or is_in_log_handler()):
             note_plain_write(connection, blocks[0])
 
     def _check_request_snapshots(self, statement: str) -> None:

@@ -95,6 +95,20 @@ def test_lock_cannot_end_before_the_commit_of_its_writes(project, urls):
     ]
 
 
+def test_lock_in_atomic_block_may_use_database_cache(project):
+    cache = {"BACKEND": "django.core.cache.backends.db.DatabaseCache", "LOCATION": "cache"}
+    project.configure(f"CACHES = {{'default': {cache}}}")
+    program = """
+        from django.core.cache import cache
+
+        call_command("createcachetable")
+        cache.set("price", 1, timeout=-1)
+        with transaction.atomic(), coordinator.blocking.lock("price"):
+            assert cache.get("price") is None  # deletes the expired row
+    """
+    execute(project, program)
+
+
 def test_write_to_forgotten_alias_aborts_transaction(project, urls):
     program = """
         @coordinator.transactional(propagation="not_supported")
