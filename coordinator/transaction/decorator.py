@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
-import sys
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
@@ -370,7 +369,7 @@ class _TransactionalFunction:
 
     def track_request(self, args: Any, kwargs: Any) -> RequestArguments | None:
         """Return the arguments to restore before a retry, or None if there can be none."""
-        if self.config.attempts == 1 or "starlette" not in sys.modules:
+        if self.config.attempts == 1:
             return None
         return RequestArguments((*args, *kwargs.values()))
 
