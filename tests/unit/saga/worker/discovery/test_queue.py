@@ -284,7 +284,7 @@ async def test_saga_whose_takeover_was_killed_waits_for_room():
 def test_worker_command_rejects_a_client(monkeypatch, capsys):
     client = Process([], run=False).coordinator
     monkeypatch.setattr(
-        "syncpoint._operations.cli.loader.ConfigOptions.load_coordinator", lambda *_: client
+        "syncpoint._operations.cli.loader.ConfigOptions.load_for_service", lambda *_: client
     )
     assert main(["worker"]) == 2
     assert "Sagas(run=False)" in capsys.readouterr().err
