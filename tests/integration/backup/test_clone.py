@@ -245,7 +245,7 @@ async def test_called_service_refuses_the_clone_of_its_caller(postgres_server, d
     assert await read_incidents(copy) == []
 
 
-class KafkaDeployment(Deployment):
+class KafkaDeployment(Deployment, kw_only=True):
     """A deployment that also has the Kafka participant `events`."""
 
     servers: str
@@ -277,7 +277,7 @@ class KafkaDeployment(Deployment):
 async def with_kafka(postgres_server, deploy, broker, topic):
     """An original that has sent a record, and an empty deployment with the same broker."""
     source, copy = (
-        KafkaDeployment(each.directory, each.layout, each.urls, broker.bootstrap_servers)
+        KafkaDeployment(each.directory, each.layout, each.urls, servers=broker.bootstrap_servers)
         for each in (deploy("sqlite", postgres_server) for _ in range(2))
     )
     await fill(source)

@@ -16,7 +16,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.long
 
 
-class ConsumingDeployment(Deployment):
+class ConsumingDeployment(Deployment, kw_only=True):
     """One database, with the log and the outbox."""
 
     servers: str
@@ -47,7 +47,7 @@ async def restored(orders, stock_server, tmp_path):
     restored = copy(orders)
     restored.url = new_database(stock_server)
     source, target = (
-        ConsumingDeployment(tmp_path, "colocated", {"accounts": each.url}, orders.servers)
+        ConsumingDeployment(tmp_path, "colocated", {"accounts": each.url}, servers=orders.servers)
         for each in (orders, restored)
     )
     async with create_service(orders) as service, service.running():
