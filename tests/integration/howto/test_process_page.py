@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from syncpoint.participants.postgres.sql.time_limits import IS_LIMIT_LOCK
-from syncpoint.saga.replay.io_detection import _ENTRY_POINTS
+from syncpoint.saga.replay.io_detection import _PATCHES
 from tests.integration.howto import page
 from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.servers.postgres import new_database, new_log, query
@@ -59,7 +59,7 @@ def test_linked_table_lists_exactly_the_wrapped_libraries() -> None:
     settings = (page.DOCS / "reference/settings.md").read_text("utf-8")
     table = settings.partition("| Library | Functions |")[2].lower()
     listed = " ".join(re.findall(r"^\| ([\w, ]+)", table, re.MULTILINE))
-    wrapped = {module.partition(".")[0] for module in _ENTRY_POINTS}
+    wrapped = {patch._module.partition(".")[0] for patch in _PATCHES} - {"concurrent"}  # no library
     assert set(re.findall(r"\w+", listed)) == wrapped
 
 
