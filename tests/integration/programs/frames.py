@@ -390,6 +390,8 @@ class Frame:
                 raise
 
     def fail_statement(self, node, handle):
+        # PostgreSQL cannot list a failed call's reads, and such an error may have come from one.
+        self.transaction.has_read |= node.failure == "conflict"
         own = [each for each in self.savepoints if each.handle is handle]
         if own and node.via == ORM and node.how != "sql":
             own[-1].is_rolled_back = True  # `save()` marks the innermost `atomic()` block
