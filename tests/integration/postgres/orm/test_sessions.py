@@ -8,8 +8,9 @@ from typing import Any
 
 import psycopg
 import pytest
-from sqlalchemy import event, select, text
-from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy import NullPool, event, select, text
+from sqlalchemy.exc import IntegrityError
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 from sqlalchemy.orm.exc import DetachedInstanceError
 
@@ -19,6 +20,7 @@ from tests.support.participants.postgres.orm import (
     Author,
     Book,
     Shop,
+    sqlalchemy_url,
     titles,
 )
 from tests.support.servers.postgres import query
@@ -212,3 +214,18 @@ async def test_abort_leaves_objects_as_after_rollback(shop: Shop) -> None:
     with pytest.raises(DetachedInstanceError):  # and expired
         _ = stored.name
     assert new.id is not None and new not in session
+
+
+@pytest.mark.parametrize("is_created_in_savepoint", [False, True])
+async def test_session_outlasts_savepoint_of_enlisted_connection(shop, is_created_in_savepoint):
+    engine = create_async_engine(sqlalchemy_url(shop.urls[0]), poolclass=NullPool)
+    with pytest.raises(IntegrityError):
+        async with engine.connect() as connection, shop.coordinator.transaction():
+            await shop.accounts.enlist(connection)
+            if not is_created_in_savepoint:
+                await shop.accounts.session()
+            async with connection.begin_nested():
+                session = await shop.accounts.session()
+                await session.execute(select(Author))
+            session.add_all([Author(id=1, name="one"), Author(id=1, name="two")])
+    shop.assert_nothing_is_left()
