@@ -243,10 +243,8 @@ class ManagedAsyncConnection(BaseManagedConnection[Row], AsyncConnection[Row]):
             async with asyncio.timeout(timeout):
                 await self.cancel_safe(timeout=CANCEL_TIMEOUT)
                 await self._session.channel.run(gen)
-        except psycopg.errors.QueryCanceled:
-            self._record_cancellation()
-        except Exception, asyncio.CancelledError:
-            self.abandon("a statement was cancelled and did not end in time")
+        except (Exception, asyncio.CancelledError) as error:
+            self._end_interrupt(error, "a statement was cancelled and did not end in time")
 
 
 _TRACKED_METHODS = track_methods(

@@ -179,10 +179,8 @@ class ManagedSyncConnection(BaseManagedConnection[Row], Connection[Row]):
         try:
             self.cancel_safe(timeout=timeout)
             run_blocking(gen, self.pgconn.socket, timeout)
-        except psycopg.errors.QueryCanceled:
-            self._record_cancellation()
         except BaseException as error:
-            self.abandon("a statement was interrupted and did not end in time")
+            self._end_interrupt(error, "a statement was interrupted and did not end in time")
             if not isinstance(error, Exception):
                 raise
 

@@ -375,15 +375,23 @@ async def test_collected_connection_does_not_warn_or_close(accounts: PostgreSQL)
     assert session.status == psycopg.pq.ConnStatus.OK
 
 
+@pytest.mark.parametrize(
+    "statement",
+    [
+        SLOW,
+        "DO $$BEGIN PERFORM pg_sleep(600); EXCEPTION WHEN query_canceled THEN RAISE 'other'; END$$",
+    ],
+    ids=["cancelled", "failed meanwhile"],
+)
 async def test_cancelled_statement_in_savepoint_keeps_transaction(
-    accounts: PostgreSQL, database: str
+    accounts: PostgreSQL, database: str, statement: str
 ) -> None:
     async with trial(get_binding(accounts)) as transaction:
         connection = await accounts.connection()
         with clock_held(until=lambda: is_sleeping(database)), pytest.raises(TimeoutError):
             async with connection.transaction():
                 # timing: the clock is held until the statement runs
-                await asyncio.wait_for(connection.execute(SLOW.encode()), 0.1)
+                await asyncio.wait_for(connection.execute(statement.encode()), 0.1)
         await connection.execute("UPDATE account SET balance = 9 WHERE id = 'bob'")
     vote = await accounts.prepare(transaction.branch.xid)
     assert vote.kind is VoteKind.PREPARED
