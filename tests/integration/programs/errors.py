@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 import httpx
+from sqlalchemy.exc import PendingRollbackError
 
 from syncpoint import TransactionError
 
@@ -46,6 +47,12 @@ def reports_lost_changes(error):
 
 def is_consequence(error):
     return CONSEQUENCES.search(f"{type(error).__name__}: {error}") is not None
+
+
+def reports_failed_flush(error):
+    """Return True if SQLAlchemy has refused to use a session whose flush had failed."""
+    is_in_block = "rolled back due to an exception" in str(error)
+    return is_in_block or isinstance(error, PendingRollbackError)
 
 
 def reports_failed_transaction(error):

@@ -6,8 +6,6 @@ import re
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 
-from sqlalchemy.exc import PendingRollbackError
-
 from syncpoint import ConfigurationError
 from syncpoint.coordinator.transaction.context import current
 
@@ -233,7 +231,7 @@ class Frame:
             self.note_foreign_settings(handle)  # another task may have made one meanwhile
             handle.was_refused |= isinstance(error, ConfigurationError)
             # After a failed flush, SQLAlchemy raises before the session tries to write.
-            has_tried = (writes or flushed) and not isinstance(error, PendingRollbackError)
+            has_tried = (writes or flushed) and not errors.reports_failed_flush(error)
             if is_unenlisted and has_tried and not self.is_late:
                 self.transaction.must_abort = "a session that was not enlisted tried to write"
             if errors.is_refusal(error) and self.is_held_by_suspended(handle):
