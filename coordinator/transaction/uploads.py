@@ -24,11 +24,10 @@ def find_uploads(arguments: Iterable[Any]) -> Iterator[IO[bytes]]:
 
 def _find_in_each(values: Iterable[Any]) -> Iterator[IO[bytes]]:
     for value in values:
-        cls: type = type(value)
-        if cls is list:
-            if value and _name_class(type(value[0])) in _UPLOADS:  # other lists may be long
+        if type(value) is list:
+            if value and _classify(value[0]) in _UPLOADS:  # other lists may be long
                 yield from _find_in_each(value)
-        elif find := _FINDERS.get(_name_class(cls)):
+        elif find := _FINDERS.get(_classify(value)):
             yield from find(value)
 
 
@@ -45,7 +44,7 @@ def _find_in_starlette_request(request: Any) -> Iterator[IO[bytes]]:
 
 def _find_in_model(model: Any) -> Iterator[IO[bytes]]:
     fields = vars(model).values()
-    return _find_in_each(each for each in fields if _name_class(type(each)) != _MODEL)
+    return _find_in_each(each for each in fields if _classify(each) != _MODEL)
 
 
 def _find_in_django_request(request: Any) -> Iterator[IO[bytes]]:
@@ -65,6 +64,11 @@ _FINDERS: dict[str, _Finder] = {
     "django.http.request.HttpRequest": _find_in_django_request,
     "rest_framework.request.Request": _find_in_django_request,
 }
+
+
+def _classify(value: object) -> str:
+    cls: type = type(value)
+    return _name_class(cls)
 
 
 @lru_cache(1024)
