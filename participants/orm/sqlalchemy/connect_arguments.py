@@ -46,8 +46,10 @@ async def fetch_connect_arguments(
 
 def install_probe(engine: Engine) -> None:
     """Add the listener that reads the arguments. It must follow the application's listeners."""
-    if not event.contains(engine, "do_connect", _stop_probe):
-        event.listen(engine, "do_connect", _stop_probe)
+    # `contains` goes by the target's address until the listeners are freed. They belong to the
+    # dialect, which can outlive its engine, so a new engine could pass for a freed one.
+    if not event.contains(engine.dialect, "do_connect", _stop_probe):
+        event.listen(engine.dialect, "do_connect", _stop_probe)
 
 
 class _ConnectStopped(Exception):

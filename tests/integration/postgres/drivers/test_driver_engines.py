@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import ssl
 from contextlib import asynccontextmanager
 
@@ -14,6 +15,7 @@ from sqlalchemy import create_engine, event, exc, make_url, text
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
 
 from syncpoint import ConfigurationError, Coordinator, TransactionAborted, TransactionError
+from syncpoint.participants.postgres.connection.engine_parameters import EngineParameters
 from syncpoint.postgres import PostgreSQL
 from tests.support.participants.postgres.bank import TAKE, Bank
 from tests.support.participants.postgres.drivers import Client
@@ -221,6 +223,16 @@ async def test_own_connections_use_the_connect_args_of_asyncpg(database):
     settings = "SELECT current_setting('search_path'), current_setting('application_name')"
     assert await fetch_on_own_connection(engine, settings) == ("shop, public", "my shop")
     assert calls
+
+
+async def test_connect_args_are_read_from_an_engine_at_the_address_of_a_freed_one():
+    dialects = []
+    for _ in range(50):
+        engine = create_engine("postgresql+psycopg2://", connect_args={"host": "/nowhere"})
+        dialects.append(engine.dialect)  # as a pool does that awaits the garbage collector
+        assert (await EngineParameters("accounts", engine).fetch())["host"] == "/nowhere"
+        del engine
+        gc.collect(0)
 
 
 async def test_own_connections_follow_the_listeners_and_creators_of_psycopg2(database):
