@@ -53,7 +53,7 @@ class Report:
     """The results of some programs.
 
     Attributes:
-        repeats: How often each known disagreement recurred.
+        repeats: The seeds at which a known disagreement recurred.
         counts: The transactions and the checked effects.
         undecided: The effects that were not checked, by their reason.
         refusals: The programs in which Syncpoint raised each of its own errors.
@@ -82,5 +82,5 @@ class Report:
         distinct = {}
         for finding in sorted(self.findings + other.findings, key=lambda each: each.seed):
             if distinct.setdefault(finding.disagreement, finding) is not finding:
-                self.repeats[finding.disagreement] += 1
+                self.repeats[f"seed {finding.seed}: {finding.disagreement}"] += 1
         self.findings = list(distinct.values())

@@ -69,7 +69,7 @@ async def run_job(job):
             is_spoiled = verdict.spoils_world
             for disagreement in itertools.islice(filter(job.is_wanted, verdict.disagreements), 1):
                 if same := next((each for each in known if each.covers(disagreement)), None):
-                    report.repeats[same] += 1
+                    report.repeats[f"seed {seed}: {same}"] += 1
                     continue
                 reduction = Reduction(world, program, verdict, disagreement, job.is_wanted)
                 if not (job.program or is_spoiled):
