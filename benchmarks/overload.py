@@ -11,7 +11,8 @@ callers have a thread for each open request.
 A case first measures its capacity, with callers that wait for each response. An overload begins on
 an idle process, and is measured from its third second on. The time to a rejection counts from the
 moment at which a request was due, and includes its retries. Every failure counts as a rejection.
-A stall is a table lock of 2.5 s under 60% of the capacity.
+A stall is a table lock of 2.5 s under 60% of the capacity. The speed of a shared CPU varies within
+seconds, so the last case measures its capacity and its overload seven times, and shows the median.
 
 The exit status is 1 if a row misses a target, or if its requests did not arrive at their rate.
 """
@@ -85,6 +86,7 @@ class Case(NamedTuple):
     statement_seconds: float = TIMEOUT / 10
     loads: Sequence[int] = (2, 4, 10)
     has_stall: bool = True
+    rounds: int = 1
 
 
 CASES = {
@@ -93,7 +95,7 @@ CASES = {
     "threads": Case(is_threaded=True, attempts=1),
     "threads-retries": Case(is_threaded=True, attempts=3),
     "cpu-bound": Case(
-        is_threaded=False, attempts=1, statement_seconds=0.0, loads=(2,), has_stall=False
+        is_threaded=False, attempts=1, statement_seconds=0.0, loads=(2,), has_stall=False, rounds=7
     ),
 }
 
@@ -130,8 +132,10 @@ class Window(NamedTuple):
 class Row(NamedTuple):
     """The cells after a case's capacity, and whether each of their targets is met."""
 
+    capacity: float
     cells: Sequence[str]
     targets: dict[str, bool]
+    commits: float = 0.0
 
 
 @asynccontextmanager
@@ -215,12 +219,12 @@ async def measure_overload(transfer: Transfer, capacity: float, load: int) -> Ro
     targets = {"load": arrivals >= MIN_ARRIVAL_RATIO * load, "commits": commits >= MIN_COMMIT_RATIO}
     failures = [each for each in requests if each.error and window.includes(each.ended)]
     if not failures:
-        return Row([*cells, "none", ""], {**targets, "rejection": False})
+        return Row(capacity, [*cells, "none", ""], {**targets, "rejection": False}, commits)
     rejection = statistics.median(each.ended - each.due for each in failures) / TIMEOUT
     # By name, because an earlier release has no such class.
     overloaded = statistics.mean(each.error == "Overloaded" for each in failures)
     cells += [f"{rejection:.2f}", f"{overloaded:.0%}"]
-    return Row(cells, {**targets, "rejection": rejection <= MAX_REJECTION_RATIO})
+    return Row(capacity, cells, {**targets, "rejection": rejection <= MAX_REJECTION_RATIO}, commits)
 
 
 async def lock_table(url: str, window: Window) -> None:
@@ -244,7 +248,7 @@ async def measure_stall(transfer: Transfer, capacity: float, url: str) -> Row:
         "load": arrivals >= MIN_ARRIVAL_RATIO * STALL_LOAD,
         "recovery": recovery >= MIN_RECOVERY_RATIO,
     }
-    return Row([f"{arrivals:.1f}", "", f"{recovery:.2f}", "", ""], targets)
+    return Row(capacity, [f"{arrivals:.1f}", "", f"{recovery:.2f}", "", ""], targets)
 
 
 async def measure_case(name: str, urls: Sequence[str]) -> bool:
@@ -255,7 +259,7 @@ async def measure_case(name: str, urls: Sequence[str]) -> bool:
     def print_row(row: Row) -> None:
         names = [target for target, is_met in row.targets.items() if not is_met]
         missed.extend(names)
-        print_cells([name, f"{capacity:.0f}", *row.cells, ", ".join(names)])
+        print_cells([name, f"{row.capacity:.0f}", *row.cells, ", ".join(names)])
 
     async with open_service(case, urls) as transfer:
         await send_request(transfer, time.monotonic())  # opens the coordinator of threaded callers
@@ -265,7 +269,12 @@ async def measure_case(name: str, urls: Sequence[str]) -> bool:
         if case.has_stall:
             print_row(await measure_stall(transfer, capacity, urls[0]))
         for load in case.loads:
-            print_row(await measure_overload(transfer, capacity, load))
+            rows = [await measure_overload(transfer, capacity, load)]
+            while len(rows) < case.rounds:
+                capacity = await measure_capacity(transfer, CAPACITY_SECONDS)
+                rows.append(await measure_overload(transfer, capacity, load))
+            rows.sort(key=lambda row: row.commits)
+            print_row(rows[len(rows) // 2])
     return not missed
 
 
