@@ -590,6 +590,7 @@ class WaitQueue[T]:
             timer.clear(waiter)
             if waiter in self.waiters:
                 self._remove(waiter)
+            del waiter  # the traceback of its error refers to this frame
 
     def _add(self, waiter: asyncio.Future[None], item: T) -> None:
         self.waiters[waiter] = item

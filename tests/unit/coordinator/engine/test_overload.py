@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import random
+import weakref
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from statistics import median
@@ -253,6 +255,29 @@ async def test_early_rejection_is_counted_and_not_retried() -> None:
         with pytest.raises(Overloaded):
             await pay()
     assert len(calls) == 1
+
+
+async def test_rejected_transactions_are_freed_without_the_garbage_collector() -> None:
+    begun = weakref.WeakSet()
+    async with serve() as service:
+
+        @service.coordinator.transactional(timeout=TIMEOUT)
+        async def pay() -> None:
+            begun.add(active_transaction())
+            await service.work()
+
+        async def is_rejected() -> bool:
+            with suppress(TransactionAborted):
+                await pay()
+                return False
+            return True
+
+        gc.disable()
+        try:
+            rejected = sum(await asyncio.gather(*(is_rejected() for _ in range(200))))
+            assert rejected > 150 and len(begun) <= 2 * SLOTS
+        finally:
+            gc.enable()
 
 
 async def test_lasting_overload_rejects_calls_before_their_body_runs() -> None:
