@@ -11,6 +11,7 @@ import threading
 import traceback
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
 from contextvars import copy_context
 from pathlib import Path
 from typing import Any
@@ -163,40 +164,64 @@ class Interrupted(BaseException):
     """The exception of a signal handler, like `KeyboardInterrupt`."""
 
 
-@pytest.mark.parametrize("bank", [1], indirect=True, ids=["one session"])
-def test_signal_cancels_statement_and_aborts(bank: Bank) -> None:
-    """As Ctrl-C does: the exception of the handler comes in the middle of the wait."""
+@contextmanager
+def interrupted_in_sleep(url: str) -> Iterator[None]:
+    """Expect the exception of a signal handler in the middle of the wait, as with Ctrl-C."""
     raised = threading.Event()
 
     def interrupt(_: int, frame: Any) -> None:
-        # A slow thread may still be inside psycopg's generator; the next test covers that.
+        # A slow thread may still be inside psycopg's generator; another test covers that.
         flags = (caller.f_code.co_flags for caller, _ in traceback.walk_stack(frame))
         if not raised.is_set() and not any(flag & inspect.CO_GENERATOR for flag in flags):
             raised.set()
             raise Interrupted
 
     def send() -> None:
-        until_blocking(lambda: is_statement_running(bank.direct[0], "pg_sleep"))
+        until_blocking(lambda: is_sleeping(url))
         until_blocking(lambda: os.kill(os.getpid(), signal.SIGUSR1) or raised.wait(1))
 
     former = signal.signal(signal.SIGUSR1, interrupt)
     sender = threading.Thread(target=send)
+    sender.start()
     try:
-        with pytest.raises(Interrupted), bank.coordinator.blocking.transaction():
-            transfer(bank)
-            connection = bank.accounts.blocking.connection()
-            process = connection.info.backend_pid
-            sender.start()
-            connection.execute(SLOW.encode())
+        with pytest.raises(Interrupted):
+            yield
     finally:
         sender.join()
         signal.signal(signal.SIGUSR1, former)
+
+
+@pytest.mark.parametrize("bank", [1], indirect=True, ids=["one session"])
+def test_signal_cancels_statement_and_aborts(bank: Bank) -> None:
+    with interrupted_in_sleep(bank.direct[0]), bank.coordinator.blocking.transaction():
+        transfer(bank)
+        connection = bank.accounts.blocking.connection()
+        process = connection.info.backend_pid
+        connection.execute(SLOW.encode())
     assert not is_statement_running(bank.direct[0], "pg_sleep")
     assert bank.balances() == (100, 100)
     with bank.coordinator.blocking.transaction():
         transfer(bank)
         # The statement was cancelled cleanly, so the session is reused.
         assert bank.accounts.blocking.connection().info.backend_pid == process
+    assert bank.balances() == (99, 101)
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        SLOW,
+        "DO $$BEGIN PERFORM pg_sleep(600); EXCEPTION WHEN query_canceled THEN RAISE 'other'; END$$",
+    ],
+    ids=["cancelled", "failed meanwhile"],
+)
+def test_signal_in_savepoint_keeps_transaction(bank: Bank, statement: str) -> None:
+    with bank.coordinator.blocking.transaction():
+        transfer(bank)
+        connection = bank.accounts.blocking.connection()
+        with interrupted_in_sleep(bank.direct[0]), connection.transaction():
+            connection.execute(TAKE.encode())
+            connection.execute(statement.encode())
     assert bank.balances() == (99, 101)
 
 
