@@ -116,6 +116,17 @@ class SessionGuard(Guard):
 
         self.override(self.session, get_bind=get_connection)
 
+    def join_below_savepoints(self) -> None:
+        """Let the first use join the connection's transaction, whichever savepoints that has open.
+
+        SQLAlchemy would give the session a savepoint inside them, which their end would destroy.
+        Beginning now would skip the listeners and execution options that the caller has yet to add.
+        """
+        if self.session.join_transaction_mode == "conditional_savepoint":
+            self.override(self.session, join_transaction_mode="rollback_only")
+            acquire = sqlalchemy_compat.wrap_to_join_outermost(self._root)
+            self.override(self._root, **{sqlalchemy_compat.ACQUIRE_CONNECTION: acquire})
+
     def reject_outside_writes(self, connection: Connection) -> None:
         """Allow only reads unless the connection joins: its commit could fail after the outcome."""
 

@@ -132,7 +132,8 @@ def send_savepoint(nested: SessionTransaction, bind: Engine | Connection) -> Non
     assert nested.parent is not None
     connection = nested.parent._connection_for_bind(bind, None)
     entry = connection, connection.begin_nested(), True, False  # commit it, but close nothing
-    nested._connections[connection] = nested._connections[connection.engine] = entry
+    entries = nested._connections
+    entries[connection] = entries[connection.engine] = entry
     nested.session.dispatch.after_begin(nested.session, nested, connection)
 
 
@@ -245,6 +246,24 @@ def set_default_options(root: SessionTransaction, get: Callable[[Any], dict[str,
         return acquire(bind, {**defaults, **(execution_options or {})})
 
     vars(root)["_connection_for_bind"] = acquire_with_defaults
+
+
+def wrap_to_join_outermost(root: SessionTransaction) -> Callable[[Any, Any], Connection]:
+    """Return an `ACQUIRE_CONNECTION` with which "rollback_only" does not join a savepoint."""
+    acquire = root._connection_for_bind
+
+    def acquire_outermost(bind: Any, execution_options: Any) -> Connection:
+        entries = root._connections
+        if bind in entries:
+            return acquire(bind, execution_options)
+        try:
+            return acquire(bind, execution_options)
+        finally:  # the session has also begun if an `after_begin` listener fails
+            if bind in entries and isinstance(entries[bind][1], NestedTransaction):
+                entry = bind, bind.get_transaction(), *entries[bind][2:]
+                entries[bind] = entries[bind.engine] = entry
+
+    return acquire_outermost
 
 
 def observe_deletions(

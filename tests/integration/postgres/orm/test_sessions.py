@@ -216,16 +216,47 @@ async def test_abort_leaves_objects_as_after_rollback(shop: Shop) -> None:
     assert new.id is not None and new not in session
 
 
+@pytest.mark.parametrize("is_own", [False, True])
 @pytest.mark.parametrize("is_created_in_savepoint", [False, True])
-async def test_session_outlasts_savepoint_of_enlisted_connection(shop, is_created_in_savepoint):
+async def test_session_outlasts_savepoint_of_enlisted_connection(
+    shop, is_created_in_savepoint, is_own
+):
+    async def create_session():
+        if is_own:
+            await shop.accounts.enlist(AsyncSession(connection))
+        return await shop.accounts.session()
+
     engine = create_async_engine(sqlalchemy_url(shop.urls[0]), poolclass=NullPool)
     with pytest.raises(IntegrityError):
         async with engine.connect() as connection, shop.coordinator.transaction():
             await shop.accounts.enlist(connection)
             if not is_created_in_savepoint:
-                await shop.accounts.session()
+                session = await create_session()
             async with connection.begin_nested():
-                session = await shop.accounts.session()
+                if is_created_in_savepoint:
+                    session = await create_session()
                 await session.execute(select(Author))
             session.add_all([Author(id=1, name="one"), Author(id=1, name="two")])
+    shop.assert_nothing_is_left()
+
+
+@pytest.mark.parametrize("uses_listener", [False, True])
+async def test_session_on_shared_connection_can_select_its_schema(shop, uses_listener):
+    def select_tenant(session, transaction, connection):
+        connection.exec_driver_sql("SET LOCAL search_path = tenant, public")
+
+    engine = create_async_engine(sqlalchemy_url(shop.urls[0]), poolclass=NullPool)
+    async with engine.connect() as connection, shop.coordinator.transaction():
+        await shop.accounts.enlist(connection)
+        await connection.execute(text("CREATE SCHEMA tenant"))
+        await connection.execute(text("CREATE TABLE tenant.author (id serial, name text)"))
+        session = await shop.accounts.session()
+        if uses_listener:
+            event.listen(session.sync_session, "after_begin", select_tenant)
+        else:
+            await session.connection(execution_options={"schema_translate_map": {None: "tenant"}})
+        session.add(Author(name="ursula"))
+        await session.flush()
+        assert await connection.scalar(text("SELECT name FROM tenant.author")) == "ursula"
+        await connection.execute(text("DROP SCHEMA tenant CASCADE"))
     shop.assert_nothing_is_left()
