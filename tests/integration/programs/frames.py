@@ -287,7 +287,9 @@ class Frame:
     def fail_flush(self, handle):
         """Roll back the session's innermost transaction, as SQLAlchemy does."""
         handle.is_broken = True
-        if own := [each for each in self.savepoints if each.handle is handle]:
+        # That may be the savepoint of another task that uses the session.
+        unended = (each for each in self.model.savepoints if not each.has_ended)
+        if own := [each for each in (*unended, *self.savepoints) if each.handle is handle]:
             own[-1].is_rolled_back = True
             own[-1].has_failed_flush = True
         else:
@@ -296,10 +298,14 @@ class Frame:
     def discard(self, handle):
         if self.is_late and handle.list_effects(*UNCOMMITTED):  # it had them at the return
             self.model.grounds.add(Ground.UNFLUSHED)
+        # A session that holds a record from before the call is rejected too.
+        is_rejected = handle.was_refused or any(
+            each.is_plain_send for each in handle.list_effects(State.SENT)
+        )
         for effect in handle.list_effects(*UNCOMMITTED):
             if effect.kind != "callback":
                 effect.drop()
-        has_joined = handle in self.transaction.handles and not handle.was_refused
+        has_joined = handle in self.transaction.handles and not is_rejected
         self.release_settings(handle, early=not has_joined)
 
     def keep(self, handle):
@@ -581,9 +587,10 @@ class Frame:
     @contextmanager
     def closing_with_records(self, handles):
         """Surround the end of a block, which must raise if that discards a plain record."""
-        sent = (effect for each in handles for effect in each.list_effects(State.SENT))
+        sent = [effect for each in handles for effect in each.list_effects(State.SENT)]
         records = [each for each in sent if each.is_plain_send]
-        if records:
+        # A task that outlives a committed function continues outside its transaction.
+        if records or (self.is_late and any(each.kind.startswith("joined ") for each in sent)):
             self.model.grounds.add(Ground.UNCOMMITTED_RECORD)
         yield
         is_decided = not (self.is_active or any(each.is_broken for each in handles))
