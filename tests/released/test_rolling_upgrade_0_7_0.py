@@ -15,7 +15,8 @@ from tests.support.marks import long_except
 )
 def test_refunds_of_other_version_are_paid_once(versions, log_url, present, tmp_path):
     writer, finisher = versions
-    refunds = Refunds(tmp_path, log_url)
+    # The present code parks a step that repeats the key of an unfinished call.
+    refunds = Refunds(tmp_path, log_url, SECOND_ITEM="b" if writer == present else "")
     refunds.leave(writer)
     refunds.run_command(present, "check", "--rollback-to", "0.9.0")
     refunds.finish(finisher)

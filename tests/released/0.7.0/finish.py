@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 
 from helpers import Declined, raises, wait_until
-from refunds import coordinator, orders, payments, payments_coordinator, payouts
+from refunds import SECOND_ITEM, coordinator, orders, payments, payments_coordinator, payouts
 
 from syncpoint import SagaCompensated
 
-SUBJECTS = ("2.50 to 7 on 2027-01-01", "declined", "returned", "returned")
+SUBJECTS = ("2.50 to 7 on 2027-01-01", "declined", "returned", "returned" + SECOND_ITEM)
 
 
 async def have_payments_ended() -> bool:

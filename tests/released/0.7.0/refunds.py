@@ -1,7 +1,7 @@
 """Two services written for 0.7.0, whose remote calls have idempotency keys.
 
 They share the log LOG_URL. NOTE stands for an argument that differs between attempts, such as a
-timestamp. KEY_PREFIX changes the keys of `refund`.
+timestamp. KEY_PREFIX changes the keys of `refund`, and SECOND_ITEM that of its repeated call.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ RETENTION = dict.fromkeys(("key_retention", "saga_retention", "saga_id_retention
 SETTINGS = Settings(sweep_interval=0.1, drain_timeout=0.1, own_tasks=True, **RETENTION)
 NOTE = os.getenv("NOTE", "")
 KEY_PREFIX = os.getenv("KEY_PREFIX", "")
+SECOND_ITEM = os.getenv("SECOND_ITEM", "")
 
 
 def create_coordinator(service: str) -> Coordinator:
@@ -78,7 +79,7 @@ async def decline_order(order: str) -> None:
 async def refund_two_items(order: str) -> str:
     """Make two calls with the same key, and one whose key is not ASCII."""
     await refund.enqueue(order, NOTE)
-    await refund.enqueue(order, NOTE)
+    await refund.enqueue(order + SECOND_ITEM, NOTE)
     return await credit(UUID(int=7), Decimal("2.50"), date(2027, 1, 1), note=NOTE)
 
 
