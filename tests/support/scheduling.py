@@ -2,7 +2,8 @@
 
 Each worker starts its own servers, because tests pause and kill them. A module's tests run in one
 worker. So do all modules that share the Kafka broker, which is the most expensive server to start
-and to leave idle. Slow directories go first, so that the workers finish together.
+and to leave idle, and the checks that share the repository's syntax trees. Slow directories go
+first, so that the workers finish together.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ WORKERS_PER_CORE = 2
 """A worker spends about half of its time waiting for servers and their timers."""
 MAX_WORKERS = 8
 
+SOURCE_CHECKS = "tests/repository/test_"
 KAFKA = "kafka_brokers"
 _kafka_fixtures: list[tuple[pytest.FixtureDef[Any], Any]] = []
 
@@ -42,7 +44,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         with_kafka = set()  # the other workers would have nothing to do
     for item in items:
         module = _module(item)
-        item.add_marker(pytest.mark.xdist_group(KAFKA if module in with_kafka else module))
+        group = SOURCE_CHECKS if module.startswith(SOURCE_CHECKS) else module
+        item.add_marker(pytest.mark.xdist_group(KAFKA if module in with_kafka else group))
     items.sort(key=lambda item: (_module(item) not in with_kafka, _rank(_module(item))))
 
 
