@@ -148,6 +148,7 @@ class PostgreSQLDatabase(Database):
     def __init__(self, name: str, max_prepared_transactions: int) -> None:
         super().__init__(name)
         self.can_prepare = max_prepared_transactions > 0
+        self.has_foreign_branches = self.can_prepare
         self.server = EmbeddedServer(
             {"max_connections": "250"}, max_prepared_transactions=max_prepared_transactions
         )
@@ -160,7 +161,7 @@ class PostgreSQLDatabase(Database):
                 "INSERT INTO account SELECT id, %s FROM generate_series(0, %s) AS id",
                 (BALANCE, accounts - 1),
             )
-        if not self.can_prepare:
+        if not self.has_foreign_branches:
             return []
         branch = self.name.encode().hex().zfill(16)[:16]
         gids = [

@@ -60,6 +60,8 @@ class TortureEnvironment:
         self.release = install_release(HERE / options.release) if options.release else None
         slots = max(24, 8 * (options.processes + (DAEMONS if options.is_replicated else 0)))
         self.postgresql = PostgreSQLDatabase(DATABASES[0], 0 if options.is_stock else slots)
+        if options.direct:  # ordinary rounds take every row that follows a prepared transaction
+            self.postgresql.has_foreign_branches = False
         self.mysql = MySQLDatabase(DATABASES[1], options.mysql) if options.mysql else None
         self.databases: tuple[Database, Database] = (
             self.postgresql,
