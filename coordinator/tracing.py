@@ -10,7 +10,6 @@ imported.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any
@@ -37,6 +36,7 @@ from .events import (
 )
 from .model import BranchId, Phase
 from .protocol import TransactionStateMachine
+from .runtime.import_hook import get_imported
 
 if TYPE_CHECKING:
     from .engine.driver import TransactionDriver
@@ -82,8 +82,8 @@ def trace_transaction(driver: TransactionDriver, headers: Mapping[str, str] | No
 
 def get_trace_id(driver: TransactionDriver) -> str:
     """Return the id of the transaction's trace, or else of the current one, or an empty string."""
-    trace = sys.modules.get("opentelemetry.trace")
-    if trace is None or not hasattr(trace, "INVALID_SPAN"):  # not imported, or not yet completely
+    trace = get_imported("opentelemetry.trace")
+    if trace is None:
         return ""
     span = trace.get_current_span(None if driver.spans is None else driver.spans.context)
     trace_id = 0 if span is trace.INVALID_SPAN else span.get_span_context().trace_id

@@ -21,6 +21,7 @@ from typing import Any
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted
 from syncpoint.coordinator.runtime import asyncio_compat, frames
 from syncpoint.coordinator.runtime.django_connections import callback_depths, list_connections
+from syncpoint.coordinator.runtime.import_hook import get_imported
 from syncpoint.coordinator.transaction.context import active_transaction, current_snapshot
 from syncpoint.coordinator.transaction.transaction import RunningTransaction
 
@@ -145,7 +146,7 @@ def _find_open_alias() -> str | None:
 
 def _ask_waiting_thread() -> Future[str | None] | None:
     """Run `_find_open_alias` in another thread that waits for the caller in `async_to_sync`."""
-    asgiref = sys.modules.get("asgiref.sync")
+    asgiref = get_imported("asgiref.sync")
     executor = asgiref and getattr(asgiref.AsyncToSync.executors, "current", None)
     if executor is not None and sys.modules["django.conf"].settings.configured:
         with suppress(RuntimeError):  # it is this thread, or it no longer waits

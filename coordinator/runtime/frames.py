@@ -12,6 +12,8 @@ from collections.abc import Collection, Iterator
 from pathlib import PurePath
 from types import FrameType
 
+from .import_hook import get_imported
+
 SYNCPOINT_PACKAGES = frozenset(("syncpoint",))
 _STDLIB_PATH = PurePath(sysconfig.get_path("stdlib"))
 _SITE_DIRECTORIES = {"site-packages", "dist-packages"}
@@ -20,7 +22,7 @@ _SITE_DIRECTORIES = {"site-packages", "dist-packages"}
 def iter_frames() -> Iterator[FrameType]:
     """Yield the caller's frame and its callers across greenlets, innermost first."""
     frame: FrameType | None = sys._getframe(1)
-    greenlets = sys.modules.get("greenlet")
+    greenlets = get_imported("greenlet")
     greenlet = greenlets.getcurrent() if greenlets is not None else None
     while frame is not None:
         yield frame

@@ -23,6 +23,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from ..errors import ConfigurationError
 from . import asyncio_compat
+from .import_hook import get_imported
 from .retry import Backoff
 
 _REQUIRED_PATCHES = ("threading", "select", "socket", "queue", "time")
@@ -35,13 +36,13 @@ def is_gevent_active() -> bool:
 
 
 def _is_patched(module: str) -> bool:
-    monkey = sys.modules.get("gevent.monkey")
+    monkey = get_imported("gevent.monkey")
     return monkey is not None and bool(monkey.is_module_patched(module))
 
 
 def ensure_supported_patches() -> None:
     """Raise `ConfigurationError` if monkey patches would make waiting for an event loop hang."""
-    eventlet = sys.modules.get("eventlet.patcher")
+    eventlet = get_imported("eventlet.patcher")
     if eventlet is not None and any(map(eventlet.is_monkey_patched, ("thread", "select"))):
         raise ConfigurationError(
             "eventlet has patched this process, and Syncpoint does not support eventlet: use "

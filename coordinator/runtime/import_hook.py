@@ -12,6 +12,14 @@ from typing import Any
 _callbacks: dict[str, Callable[[], None]] = {}
 
 
+def get_imported(name: str) -> Any:
+    """Return a module, or None if it is not loaded or if some thread is still executing it."""
+    module = sys.modules.get(name)
+    if module is None or getattr(getattr(module, "__spec__", None), "_initializing", False):
+        return None
+    return module
+
+
 def has_class(value: object, module: str, name: str) -> bool:
     """Like `isinstance`, but import no library, and evaluate no proxy such as `current_app`."""
     return getattr(sys.modules.get(module), name, None) in type(value).__mro__

@@ -56,6 +56,8 @@ from types import FunctionType
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from .import_hook import get_imported
+
 
 class _Registry:
     """The open coordinators of one process, with the names of the settings that they enable."""
@@ -189,9 +191,8 @@ class Patch:
         return type(value) is FunctionType and value in self._originals
 
     def _find_owner(self) -> Any:
-        owner: Any = sys.modules.get(self._module)
-        # Another thread may still be importing the module.
-        if owner is None or getattr(getattr(owner, "__spec__", None), "_initializing", False):
+        owner = get_imported(self._module)
+        if owner is None:
             return None
         for name in self._classes:
             owner = getattr(owner, name, None)

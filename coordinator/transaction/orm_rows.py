@@ -10,6 +10,8 @@ from collections.abc import Callable, Iterable, Iterator
 from operator import attrgetter
 from typing import Any, NamedTuple
 
+from ..runtime.import_hook import get_imported
+
 MAX_DEPTH = 20
 _PLAIN_TYPES = frozenset({str, bytes, int, float, bool, type(None)})
 _COLLECTION_TYPES = frozenset({dict, list, tuple, set, frozenset})
@@ -75,7 +77,7 @@ def _name_entry(key: object) -> str:
 def identify_row(value: Any, path: str = "") -> FoundRow | None:
     """Identify an object of Django or SQLAlchemy. Return None for any other value."""
     cls = value.__class__  # unlike `type`, this sees through proxies such as `request.user`
-    models = sys.modules.get("django.db.models")
+    models = get_imported("django.db.models")
     if models is not None and issubclass(cls, models.Model):
         if _is_adding(value) or value.pk is None:  # `delete()` clears the primary key
             return FoundRow(path, None)

@@ -5,10 +5,11 @@ A request's files are read from its cache, because parsing the form would consum
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
 from typing import IO, Any
+
+from ..runtime.import_hook import get_imported
 
 _Finder = Callable[[Any], Iterable[IO[bytes]]]
 
@@ -16,7 +17,7 @@ _Finder = Callable[[Any], Iterable[IO[bytes]]]
 def find_uploads(arguments: Iterable[Any]) -> Iterator[IO[bytes]]:
     """Yield the open files of the uploads among a call's arguments, and in Flask's request."""
     files = list(_find_in_each(arguments))
-    flask = sys.modules.get("flask")
+    flask = get_imported("flask")
     if flask is not None and flask.has_request_context():
         files += _find_in_lists(flask.request.__dict__.get("files"))
     return (file for file in files if not getattr(file, "closed", True))  # a handler may keep none

@@ -40,6 +40,7 @@ from syncpoint.coordinator.model import (
 )
 from syncpoint.coordinator.participant import Participant
 from syncpoint.coordinator.runtime import failpoint
+from syncpoint.coordinator.runtime.import_hook import get_imported
 from syncpoint.coordinator.runtime.log_setup import emit, get_sqlstate, log_transaction
 from syncpoint.coordinator.runtime.retry_after import build_retry_headers
 from syncpoint.coordinator.runtime.scheduling import system_ms
@@ -401,7 +402,7 @@ def reject_for_log_outage() -> CallRejected:
 def _subscribe_to_framework_errors() -> None:
     """Flask and Django turn exceptions into responses before the middleware sees them."""
     for name in ("flask", "django.core.signals"):
-        if (module := sys.modules.get(name)) is not None:
+        if (module := get_imported(name)) is not None:
             module.got_request_exception.connect(_record_framework_error)
 
 

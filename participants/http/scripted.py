@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import io
-import sys
 from collections.abc import Awaitable, Callable, Mapping
 from contextvars import Context
 from functools import partial
@@ -18,6 +17,7 @@ from typing import Any, NamedTuple, Protocol
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.model import FINISHED, Branch, BranchId, BranchOutcome, Xid
+from syncpoint.coordinator.runtime.import_hook import get_imported
 from syncpoint.coordinator.runtime.loop_thread import run_on_loop
 from syncpoint.coordinator.transaction.context import current
 from syncpoint.coordinator.transaction.remote import CalleeTransaction, enlist_votes
@@ -198,7 +198,7 @@ def _encode_headers(headers: Mapping[str, str]) -> list[tuple[bytes, bytes]]:
 
 
 def _is_from(request: object, library: str, class_name: str) -> bool:
-    module = sys.modules.get(library)  # each client is optional
+    module = get_imported(library)  # each client is optional
     return module is not None and isinstance(request, getattr(module, class_name))
 
 

@@ -10,7 +10,6 @@ import hashlib
 import inspect
 import itertools
 import secrets
-import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -22,6 +21,7 @@ import httpx
 import msgspec
 
 from syncpoint.coordinator.errors import TransactionError
+from syncpoint.coordinator.runtime.import_hook import get_imported
 
 from ..http.pooled_transports import BlockingPooledTransport, PooledTransport
 from ..local.adapters import is_instance
@@ -179,7 +179,7 @@ def is_endpoint(
             argument, "rest_framework.request", "Request"
         ):
             views.append(getattr(getattr(argument, "resolver_match", None), "func", None))
-    flask = sys.modules.get("flask")
+    flask = get_imported("flask")
     if flask is not None and flask.has_request_context():
         views.append(flask.current_app.view_functions.get(flask.request.endpoint))
     method = str(request.get("method") or request.get("REQUEST_METHOD")).lower()
@@ -215,7 +215,7 @@ def _is_error(status: object) -> bool:
 
 def _is_in_flask() -> bool:
     """Return whether Flask, or its asynchronous counterpart Quart, is handling a request."""
-    modules = (sys.modules.get(name) for name in ("flask", "quart"))
+    modules = (get_imported(name) for name in ("flask", "quart"))
     return any(module and module.has_request_context() for module in modules)
 
 

@@ -11,7 +11,6 @@ only read, and continues in a new one afterwards. In a `TestCase` the work is on
 from __future__ import annotations
 
 import gc
-import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -38,6 +37,7 @@ from syncpoint.coordinator.runtime.django_connections import (
     is_test_environment_set_up,
 )
 from syncpoint.coordinator.runtime.frames import is_in_log_handler
+from syncpoint.coordinator.runtime.import_hook import get_imported
 from syncpoint.coordinator.runtime.outages import mark_database_outage, note_use
 from syncpoint.coordinator.transaction import context
 from syncpoint.coordinator.transaction.remote import CalleeTransaction, get_call_tables
@@ -180,7 +180,7 @@ class DjangoAlias:
     def enter_snapshot(self, reader: ORMReader) -> None:
         """Replace this thread's connection by the reader's, until the reader is left."""
         outer = connections[self.alias]
-        if cachalot := sys.modules.get("cachalot.api"):  # its results are not from the snapshot
+        if cachalot := get_imported("cachalot.api"):  # its results are not from the snapshot
             reader.cleanup.enter_context(cachalot.cachalot_disabled())
         if is_in_test_case(outer):
             reader.django = outer  # no other connection sees the data of a `TestCase`

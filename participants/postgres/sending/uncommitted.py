@@ -20,6 +20,7 @@ from sqlalchemy import Connection, NestedTransaction, Transaction
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
 from syncpoint.coordinator.errors import TransactionError
+from syncpoint.coordinator.runtime.import_hook import get_imported
 
 from ...orm.sqlalchemy import sqlalchemy_compat
 from ...orm.sqlalchemy.scope import guards
@@ -82,7 +83,7 @@ def track_record(outbox: OutboxTable, sender: Session | Connection, connection: 
     if record is None or not record.is_pending():
         record = UncommittedRecord(outbox, _get_innermost_transaction(connection))
         state.uncommitted_record = record
-        if (flask := sys.modules.get("flask")) is not None and flask.has_request_context():
+        if (flask := get_imported("flask")) is not None and flask.has_request_context():
             flask.after_this_request(record.excuse_failed_request)
     if sender is not connection:
         record.session_transaction = sender.get_transaction()
