@@ -45,6 +45,8 @@ def terminate_new_child() -> int:
         return wait_for(child)
     while True:
         time.sleep(0.01)  # timing: until the signal ends it
+        # In a thread's child, CPython runs a handler only in a call that checks for signals.
+        read_mask()
 
 
 def terminate_program(**options) -> int:
