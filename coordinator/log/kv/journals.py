@@ -19,6 +19,8 @@ process finds an interrupted purge and completes it.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from itertools import compress
 
 import msgspec
 
@@ -39,6 +41,7 @@ from ..journal import STEP_CLAIM_SPACE, SagaPage, SagaRun, TombstoneFactory, cla
 from ..rows import pack_id
 from ..state import out_of_sequence_error, run_conflict_error, undecided_start_error
 from . import tombstones
+from .id_count import disable_id_limit
 from .store import (
     KeyRange,
     Keyspace,
@@ -333,6 +336,10 @@ async def _purge(store: LogStore, endings: Sequence[bytes], keep: TombstoneFacto
         if not (others and tombstone_puts):
             raise
         return await _purge(store, others, None)
+    keeps_id = [run in tombstone_puts for run in runs.values() if run in sagas]
+    if any(outcome.succeeded for outcome in compress(outcomes, keeps_id)):
+        with suppress(LogFull):  # the purge may free space for the next call
+            await disable_id_limit(store)
     cleaned = await store.write_all(cleanups, adds=False)
     return sum(item.succeeded for item in (cleaned if is_split else outcomes + cleaned))
 

@@ -83,7 +83,6 @@ from . import claims, journals, metadata, records, tombstones
 from .bootstrap import lower_horizon, open_store, record_manual_restore, record_rollback
 from .copy import KeyCopyProgress, KeyValueExporter, KeyValueImporter, KeyValuePairs, import_log
 from .guard import GuardedStore, RollbackGuard
-from .id_count import disable_id_limit
 from .proposals import JournalQueue, ProposalQueue
 from .search import collect, iter_candidates, scan_starts
 from .store import KeyRange, Keyspace, LogStore, parse_horizon, raise_as_unavailable
@@ -512,11 +511,7 @@ class KeyValueLog(ABC):
         operation = journals.forget(
             self._require_open(), self._ended_runs, limit, since_ms, ended_before_ms, keep
         )
-        count = await self._run_write(operation)
-        if count and keep is not None:
-            with suppress(LogFull):  # the purge may free space for the next call
-                await self._run_write(disable_id_limit(self._require_open()))
-        return count
+        return await self._run_write(operation)
 
     async def forgotten_saga(self, saga: str) -> SagaRun | None:
         return await tombstones.find(self._require_open(), saga)
