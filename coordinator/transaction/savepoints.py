@@ -87,6 +87,7 @@ class SavepointLedger:
             if (index := self._unwind(database, name)) is None:
                 return
             has_block = self._open[index].has_block
+            self._open[index].is_rolled_back = True
             self._mark_work(index)
             self._close(index)
             if stays_open:
@@ -138,6 +139,11 @@ class SavepointLedger:
         """Return True if the server still has a savepoint."""
         with self._lock:
             return any((each.database, each.name) == (database, name) for each in self._open)
+
+    def list_open(self, database: str) -> list[Savepoint]:
+        """Return the savepoints whose rollback would undo a statement that is sent now."""
+        with self._lock:
+            return [each for each in self._open if each.database == database and each.name]
 
     def is_unwanted(self, block: Savepoint | None) -> bool:
         """Return True if a result of `get_block` has been rolled back since."""
@@ -284,6 +290,8 @@ class Savepoint:
     parent: Savepoint | None = None
     """The enclosing block."""
     is_open: bool = True
+    is_rolled_back: bool = False
+    """True if the server has rolled back to this very savepoint."""
     unwanted_by: str = ""
     """If the contexts that are still in it have outlived a rolled-back block, its database."""
     work: dict[_Work, None] = field(default_factory=dict)

@@ -205,12 +205,24 @@ def prepare_transaction(transaction: SessionTransaction) -> None:
 
 def is_prepared(transaction: SessionTransaction) -> bool:
     """Return True if `prepare_transaction` has succeeded and the transaction is still open."""
-    return transaction._state.name == "PREPARED"
+    return _get_state(transaction) == "PREPARED"
 
 
 def is_committed(transaction: SessionTransaction) -> bool:
     """Return True if a transaction that is about to close has committed."""
-    return transaction._state.name == "COMMITTED"
+    return _get_state(transaction) == "COMMITTED"
+
+
+def is_beginning(connection: Connection, session: Session | None) -> bool:
+    """Return True if the statement that is running is from a `begin` or `after_begin` listener."""
+    if not connection.in_transaction():
+        return True
+    root = None if session is None else session.get_transaction()
+    return root is not None and _get_state(root) == "PROVISIONING_CONNECTION"
+
+
+def _get_state(transaction: SessionTransaction) -> str:
+    return transaction._state.name
 
 
 def is_flushing(session: Session) -> bool:
