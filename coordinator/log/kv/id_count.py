@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from ...stores.operations import KVTransaction, Put
-from .store import LogStore
+from ...stores.operations import Put
+from .store import Keyspace
 
 _NEGATIVE_COUNT = msgspec.msgpack.encode([(b"\xfe", 1), (b"\xff", -(2**62))])
 """Two segments of the index `gone/`, each with its last key and its size.
@@ -14,6 +14,6 @@ The first covers every id, so no segment is added, and no recount reaches the se
 """
 
 
-async def disable_id_limit(store: LogStore) -> None:
+def put_negative_count(layout: Keyspace) -> Put:
     """Keep 0.9.0 from deleting saga ids early, as it does once `id-count` exceeds a million."""
-    await store.write(KVTransaction(then=(Put(store.layout.id_count, _NEGATIVE_COUNT),)))
+    return Put(layout.id_count, _NEGATIVE_COUNT)

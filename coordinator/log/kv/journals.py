@@ -19,8 +19,7 @@ process finds an interrupted purge and completes it.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
-from itertools import compress
+from itertools import islice
 
 import msgspec
 
@@ -41,7 +40,7 @@ from ..journal import STEP_CLAIM_SPACE, SagaPage, SagaRun, TombstoneFactory, cla
 from ..rows import pack_id
 from ..state import out_of_sequence_error, run_conflict_error, undecided_start_error
 from . import tombstones
-from .id_count import disable_id_limit
+from .id_count import put_negative_count
 from .store import (
     KeyRange,
     Keyspace,
@@ -310,6 +309,8 @@ async def _purge(store: LogStore, endings: Sequence[bytes], keep: TombstoneFacto
     runs = {key: layout.runs_by_end_time.name(key)[_TIME_BYTES:] for key in endings}
     sagas = {pack_id(run.start.run): run for run, _ in await read_runs(store, [*runs.values()])}
     tombstone_puts = {} if keep is None else await _build_tombstones(store, sagas, keep)
+    # Only with the first id, since etcd rejects a batch that puts a key twice.
+    count_puts = {run: (put_negative_count(layout),) for run in islice(tombstone_puts, 1)}
     steps = []
     cleanups = []
     for key, run in runs.items():
@@ -326,6 +327,7 @@ async def _purge(store: LogStore, endings: Sequence[bytes], keep: TombstoneFacto
                 Delete(layout.runs.key(run)),
                 Delete(layout.sagas.key(sagas[run].start.saga.encode())),
                 *tombstone_puts.get(run, ()),
+                *count_puts.get(run, ()),
                 *(() if is_split else rest),
             )
             steps.append(KVTransaction((is_present(layout.runs.key(run)),), changes))
@@ -336,10 +338,6 @@ async def _purge(store: LogStore, endings: Sequence[bytes], keep: TombstoneFacto
         if not (others and tombstone_puts):
             raise
         return await _purge(store, others, None)
-    keeps_id = [run in tombstone_puts for run in runs.values() if run in sagas]
-    if any(outcome.succeeded for outcome in compress(outcomes, keeps_id)):
-        with suppress(LogFull):  # the purge may free space for the next call
-            await disable_id_limit(store)
     cleaned = await store.write_all(cleanups, adds=False)
     return sum(item.succeeded for item in (cleaned if is_split else outcomes + cleaned))
 

@@ -7,6 +7,7 @@ import random
 import msgspec
 import pytest
 
+from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.codec import pack_transaction
@@ -202,6 +203,24 @@ async def test_ids_are_kept_beyond_a_million():
     assert await log.forget_ids(10, ended_before_ms=0) == 0
     assert await log.forget_ids(10, ended_before_ms=2) == 2
     assert [number for number in range(5) if await log.forgotten_saga(f"{number}")] == [2, 3, 4]
+    await harness.close()
+
+
+async def test_interrupted_purge_keeps_no_id_without_the_count(monkeypatch):
+    harness = LogHarness(lambda: OptimisticLog(MemoryStoreState()))
+    log = await harness.open()
+    for number in range(2):
+        await create_finished_saga(harness, log, f"{number}", number)
+
+    async def write_first(steps, **options):
+        await log._store.write(steps[0], **options)
+        raise LogUnavailable("the response was lost")
+
+    monkeypatch.setattr(log._store, "write_all", write_first)
+    with pytest.raises(LogUnavailable):
+        await log.forget_sagas(10, ended_before_ms=5, keep=make_tombstone)
+    assert await log.forgotten_saga("0")
+    assert await log._store.read_keys(log.layout.id_count) != [None]
     await harness.close()
 
 
