@@ -25,9 +25,8 @@ from .after_end import forget_vote, watch_after_vote
 from .enlisted_connection import ConnectionGuard
 from .expiry import commit_without_expiry, expire_deferred, has_pydantic_objects, load_columns
 from .handover import SessionCheckpoint
-from .savepoints import watch_open_blocks, wrap_to_repeat_begin
+from .savepoints import watch_open_blocks
 from .scope import (
-    AUTOMATIC,
     BeginBlock,
     Ending,
     EnlistMode,
@@ -116,9 +115,6 @@ class SessionGuard(Guard):
             return connection
 
         self.override(self.session, get_bind=get_connection)
-        if guard.mode not in AUTOMATIC:  # there, `SettingsSwitch` restores the settings
-            acquire = wrap_to_repeat_begin(self._root, connection, guard.shared)
-            self.override(self._root, **{sqlalchemy_compat.ACQUIRE_CONNECTION: acquire})
 
     def join_below_savepoints(self) -> None:
         """Let the first use join the connection's transaction, whichever savepoints that has open.

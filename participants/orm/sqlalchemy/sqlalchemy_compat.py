@@ -213,12 +213,9 @@ def is_committed(transaction: SessionTransaction) -> bool:
     return _get_state(transaction) == "COMMITTED"
 
 
-def is_beginning(connection: Connection, session: Session | None) -> bool:
-    """Return True if the statement that is running is from a `begin` or `after_begin` listener."""
-    if not connection.in_transaction():
-        return True
-    root = None if session is None else session.get_transaction()
-    return root is not None and _get_state(root) == "PROVISIONING_CONNECTION"
+def is_beginning(transaction: SessionTransaction) -> bool:
+    """Return True while a transaction begins on a connection, and runs its listeners."""
+    return _get_state(transaction) == "PROVISIONING_CONNECTION"
 
 
 def _get_state(transaction: SessionTransaction) -> str:

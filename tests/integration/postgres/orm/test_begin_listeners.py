@@ -1,22 +1,22 @@
-"""A session keeps the tenant that its listeners selected in a savepoint that has rolled back."""
+"""A statement raises if a savepoint's rollback has undone the tenant that a listener selected."""
 
 from __future__ import annotations
 
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 
 import psycopg
 import pytest
 from sqlalchemy import NullPool, create_engine, event, select, text
-from sqlalchemy.exc import DataError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
-from syncpoint import Coordinator
+from syncpoint import Coordinator, TransactionAborted, TransactionError
 from syncpoint.postgres import PostgreSQL
 from tests.support.participants.postgres.orm import Author, create_tables, sqlalchemy_url
 from tests.support.servers.postgres import query
 
 SELECT_TENANT = "SET LOCAL search_path = tenant, public"
+INSERT = text("INSERT INTO author (name) VALUES ('ursula')")
 
 
 class Undo(Exception):
@@ -51,99 +51,161 @@ async def open_participant(url, driver="psycopg", **options):
         yield coordinator, accounts, engine
 
 
+def expect_rejection():
+    return pytest.raises(TransactionError, match="listener set search_path inside a savepoint")
+
+
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
 @pytest.mark.parametrize("is_own", [False, True])
 async def test_first_use_in_savepoint_of_enlisted_connection(url, driver, is_own):
     async with (
         open_participant(url, driver) as (coordinator, accounts, engine),
         engine.connect() as connection,
-        coordinator.transaction(),
     ):
-        await accounts.enlist(connection)
-        if is_own:
-            await accounts.enlist(AsyncSession(connection))
-        session = await accounts.session()
-        event.listen(session.sync_session, "after_begin", select_tenant)
-        for _ in range(2):  # the second savepoint undoes the repetition
-            savepoint = await connection.begin_nested()
-            async with connection.begin_nested():
-                await session.execute(select(Author))
-            await savepoint.rollback()
-        session.add(Author(name="ursula"))
-    assert find_schemas(url) == ["tenant"]
+        with expect_rejection():
+            async with coordinator.transaction():
+                await accounts.enlist(connection)
+                if is_own:
+                    await accounts.enlist(AsyncSession(connection))
+                session = await accounts.session()
+                event.listen(session.sync_session, "after_begin", select_tenant)
+                savepoint = await connection.begin_nested()
+                async with connection.begin_nested():
+                    await session.execute(select(Author))
+                await savepoint.rollback()
+                session.add(Author(name="ursula"))
+    assert find_schemas(url) == []
 
 
-def test_first_use_in_savepoint_on_psycopg2(url):
+def test_caught_rejection_aborts_on_psycopg2(url):
     engine = create_engine(sqlalchemy_url(url, "psycopg2"), poolclass=NullPool)
     accounts = PostgreSQL("accounts", engine)
     coordinator = Coordinator("memory:", cluster="shop", participants=[accounts])
-    with coordinator.blocking, engine.connect() as connection, coordinator.blocking.transaction():
+    with (
+        coordinator.blocking,
+        engine.connect() as connection,
+        pytest.raises(TransactionAborted, match="listener set search_path"),
+        coordinator.blocking.transaction(),
+    ):
         accounts.blocking.enlist(connection)
         accounts.blocking.enlist(session := Session(connection))
         event.listen(session, "after_begin", select_tenant)
         with suppress(Undo), connection.begin_nested():
             session.execute(select(Author))
             raise Undo
-        session.add(Author(name="ursula"))
-    assert find_schemas(url) == ["tenant"]
+        with expect_rejection():
+            session.execute(INSERT)
+    assert find_schemas(url) == []
 
 
+@pytest.mark.parametrize("begins_first", [False, True])
 @pytest.mark.parametrize("name", ["begin", "after_begin"])
 @pytest.mark.parametrize("is_own", [False, True])
 @pytest.mark.parametrize("auto_enlist", [False, "strict"])
-async def test_first_use_in_savepoint_of_driver(url, auto_enlist, is_own, name):
-    async with (
-        open_participant(url, auto_enlist=auto_enlist) as (coordinator, accounts, engine),
-        coordinator.transaction(),
-        AsyncExitStack() as stack,
-    ):
-        commits = auto_enlist and is_own
-        if commits:
-            session = await stack.enter_async_context(AsyncSession(engine))
-        else:
-            if is_own:
-                await accounts.enlist(AsyncSession(engine))
-            session = await accounts.session()
-        target = engine.sync_engine if name == "begin" else session.sync_session
-        event.listen(target, name, select_tenant)
-        connection = await accounts.connection()
-        async with connection.transaction(force_rollback=True):
-            await session.execute(select(Author))
-        session.add(Author(name="ursula"))
-        if commits:
-            await session.commit()
-    assert find_schemas(url) == ["tenant"]
-
-
-async def test_listener_that_failed_in_savepoint_runs_again(url):
-    statements = ["SELECT 1 / 0", SELECT_TENANT]
-
-    def fail_once(session, transaction, connection):
-        connection.exec_driver_sql(statements.pop(0))
-
-    async with open_participant(url) as (coordinator, accounts, _), coordinator.transaction():
-        session = await accounts.session()
-        event.listen(session.sync_session, "after_begin", fail_once)
-        connection = await accounts.connection()
-        with pytest.raises(DataError):
-            async with connection.transaction():
-                await session.execute(select(Author))
-        session.add(Author(name="ursula"))
-    assert find_schemas(url) == ["tenant"]
-
-
-async def test_listener_runs_once_if_its_work_stays(url):
-    calls = []
-    async with open_participant(url) as (coordinator, accounts, _), coordinator.transaction():
-        session = await accounts.session()
-        event.listen(session.sync_session, "after_begin", lambda *_: calls.append("begin"))
-        connection = await accounts.connection()
-        async with connection.transaction():
-            await session.execute(text(SELECT_TENANT))
+async def test_savepoint_of_driver(url, auto_enlist, is_own, name, begins_first):
+    with nullcontext() if begins_first else expect_rejection():
+        async with (
+            open_participant(url, auto_enlist=auto_enlist) as (coordinator, accounts, engine),
+            coordinator.transaction(),
+            AsyncExitStack() as stack,
+        ):
+            commits = auto_enlist and is_own
+            if commits:
+                session = await stack.enter_async_context(AsyncSession(engine))
+            else:
+                if is_own:
+                    await accounts.enlist(AsyncSession(engine))
+                session = await accounts.session()
+            target = engine.sync_engine if name == "begin" else session.sync_session
+            event.listen(target, name, select_tenant)
+            if begins_first:
+                await session.connection()
+            connection = await accounts.connection()
             async with connection.transaction(force_rollback=True):
                 await session.execute(select(Author))
+            session.add(Author(name="ursula"))
+            if commits:
+                await session.commit()
+    assert find_schemas(url) == (["tenant"] if begins_first else [])
+
+
+async def release_savepoint(connection, session):
+    async with connection.transaction():
+        await session.execute(select(Author))
         async with connection.transaction(force_rollback=True):
-            await session.execute(select(Author))
+            await session.execute(text("SET LOCAL search_path = public"))
+
+
+async def select_same_tenant_before(connection, session):
+    await connection.execute(SELECT_TENANT)
+    async with connection.transaction(force_rollback=True):
+        await session.execute(select(Author))
+
+
+async def select_tenant_afterwards(connection, session):
+    async with connection.transaction(force_rollback=True):
+        await session.execute(select(Author))
+    await session.execute(text("SET LOCAL search_path = tenant"))
+
+
+@pytest.mark.parametrize("auto_enlist", [False, "strict"])
+@pytest.mark.parametrize(
+    "work", [release_savepoint, select_same_tenant_before, select_tenant_afterwards]
+)
+async def test_session_that_has_its_tenant_continues(url, work, auto_enlist):
+    async with (
+        open_participant(url, auto_enlist=auto_enlist) as (coordinator, accounts, _),
+        coordinator.transaction(),
+    ):
+        session = await accounts.session()
+        event.listen(session.sync_session, "after_begin", select_tenant)
+        await work(await accounts.connection(), session)
         session.add(Author(name="ursula"))
-    assert calls == ["begin"]
+    assert find_schemas(url) == ["tenant"]
+
+
+async def test_tenant_of_a_rolled_back_nested_block_does_not_satisfy_the_check(url):
+    with expect_rejection():
+        async with open_participant(url) as (coordinator, accounts, _), coordinator.transaction():
+            session = await accounts.session()
+            event.listen(session.sync_session, "after_begin", select_tenant)
+            async with (await accounts.connection()).transaction(force_rollback=True):
+                await session.execute(select(Author))
+            block = await session.begin_nested()  # runs the listener again
+            await session.execute(select(Author))
+            await block.rollback()
+            session.add(Author(name="ursula"))
+    assert find_schemas(url) == []
+
+
+async def test_connection_continues_after_a_session_that_ended_in_the_savepoint(url):
+    async with (
+        open_participant(url) as (coordinator, accounts, engine),
+        engine.connect() as connection,
+        coordinator.transaction(),
+    ):
+        await accounts.enlist(connection)
+        savepoint = await connection.begin_nested()
+        async with AsyncSession(connection) as session:
+            event.listen(session.sync_session, "after_begin", select_tenant)
+            await session.execute(INSERT)
+            await session.commit()
+        await savepoint.rollback()
+        await connection.execute(INSERT)
+    assert find_schemas(url) == ["public"]
+
+
+async def test_strict_session_keeps_its_tenant_after_savepoint_of_other_connection(url):
+    async with (
+        open_participant(url, auto_enlist="strict") as (coordinator, _, engine),
+        coordinator.transaction(),
+        engine.connect() as connection,
+        AsyncSession(engine) as session,
+    ):
+        event.listen(session.sync_session, "after_begin", select_tenant)
+        savepoint = await connection.begin_nested()
+        await session.execute(select(Author))
+        await savepoint.rollback()
+        await session.execute(INSERT)
+        await session.commit()
     assert find_schemas(url) == ["tenant"]
