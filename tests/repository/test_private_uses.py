@@ -14,7 +14,7 @@ import pytest
 
 from tests.repository.sources import PACKAGES, parse_file, python_files, relative_path
 
-MAX_PRIVATE_USES = 348
+MAX_PRIVATE_USES = 347
 """The present number of private uses. Lower it when you remove one, and never raise it."""
 
 OWN_OBJECTS = {"self", "cls", "super()"}
