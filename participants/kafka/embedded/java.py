@@ -162,6 +162,8 @@ _FLAGS = (
 
 # From this release on, an archive does not need the base CDS archive, which some JVMs lack.
 _AOT_CACHE_RELEASE = 25
+# From this release on, warnings about Kafka's use of `Unsafe` would hide why a broker has ended.
+_UNSAFE_WARNING_RELEASE = 24
 
 Command = tuple[str, ...]
 RunOnce = Callable[[Command, str], None]
@@ -184,7 +186,10 @@ def java_command(run_once: RunOnce, jars: str | None = None) -> Command:
     to use instead of `class_path()`.
     """
     java = find_java()
-    command = (java.program, *_FLAGS, "-cp", jars or class_path())
+    flags: Command = _FLAGS
+    if java.release >= _UNSAFE_WARNING_RELEASE:
+        flags += ("--sun-misc-unsafe-memory-access=allow",)
+    command = (java.program, *flags, "-cp", jars or class_path())
     digest = hashlib.sha256(f"{java.version}\n{command}".encode()).hexdigest()
     record = "ArchiveClassesAtExit"
     use = "SharedArchiveFile"
