@@ -34,7 +34,8 @@ class _Selection:
 
     savepoints: list[Savepoint]
     """Those whose rollback undoes the settings."""
-    values: dict[str, str | None] = field(default_factory=dict)
+    values: dict[str, set[str]] = field(default_factory=dict)
+    """The values of the listeners and of the program's later statements. A failed SET has none."""
 
 
 class ListenerSettings:
@@ -56,7 +57,7 @@ class ListenerSettings:
             self._note_listener()
         if self._selections and not only_changes_settings(summary):
             for root, selection in list(self._selections.items()):
-                if root is not None and root.session.get_transaction() is not root:
+                if root is not None and sqlalchemy_compat.has_ended(root):
                     del self._selections[root]
                 elif any(each.is_rolled_back for each in selection.savepoints):
                     self._check(selection)
@@ -65,7 +66,8 @@ class ListenerSettings:
         """Record the new values, also if the program has replaced those of the listeners."""
         for selection in self._selections.values() if self._changing else ():
             if names := sorted(self._changing & selection.values.keys()):
-                selection.values |= read_settings(self._connection, names)
+                for name, value in read_settings(self._connection, names).items():
+                    selection.values[name].add(value)
 
     def _note_listener(self) -> None:
         root = None
@@ -78,11 +80,15 @@ class ListenerSettings:
         if self._changing and (savepoints := self._shared.list_savepoints()):
             selection = self._selections.setdefault(root, _Selection(savepoints))
             selection.savepoints = savepoints
-            selection.values |= dict.fromkeys(self._changing)
+            selection.values |= {name: set() for name in self._changing}
 
     def _check(self, selection: _Selection) -> None:
         current = read_settings(self._connection, list(selection.values))
-        undone = [name for name, value in selection.values.items() if current.get(name) != value]
+        undone = [
+            name
+            for name, values in selection.values.items()
+            if values and current.get(name) not in values
+        ]
         if not undone:
             selection.savepoints = self._shared.list_savepoints()
             return
@@ -90,7 +96,7 @@ class ListenerSettings:
             f"a `begin` or `after_begin` listener set {', '.join(undone)} inside a savepoint on "
             f"{self._shared.database.participant.name}, whose rollback has undone that: call "
             "session.connection() or Connection.begin() before the savepoint, so that the listener "
-            "runs outside it"
+            "runs outside it, or close the session inside the savepoint"
         )
         self._shared.transaction.doom(TransactionAborted(message))
         raise TransactionError(message)

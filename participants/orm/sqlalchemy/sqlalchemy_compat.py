@@ -218,6 +218,11 @@ def is_beginning(transaction: SessionTransaction) -> bool:
     return _get_state(transaction) == "PROVISIONING_CONNECTION"
 
 
+def has_ended(transaction: SessionTransaction) -> bool:
+    """Return True if a transaction is closed, or a failed flush has rolled it back."""
+    return _get_state(transaction) in ("CLOSED", "DEACTIVE")
+
+
 def _get_state(transaction: SessionTransaction) -> str:
     return transaction._state.name
 

@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppres
 import psycopg
 import pytest
 from sqlalchemy import NullPool, create_engine, event, select, text
+from sqlalchemy.exc import DataError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
@@ -208,4 +209,71 @@ async def test_strict_session_keeps_its_tenant_after_savepoint_of_other_connecti
         await savepoint.rollback()
         await session.execute(INSERT)
         await session.commit()
+    assert find_schemas(url) == ["tenant"]
+
+
+async def test_strict_session_keeps_its_tenant_beside_a_stream_of_another(url):
+    async with (
+        open_participant(url, auto_enlist="strict") as (coordinator, _, engine),
+        coordinator.transaction(),
+        AsyncSession(engine) as reader,
+        AsyncSession(engine) as session,
+    ):
+        event.listen(session.sync_session, "after_begin", select_tenant)
+        await reader.execute(text("SET LOCAL search_path = public"))
+        rows = await reader.stream(text("SELECT generate_series(1, 2)"))
+        async for _ in rows.yield_per(1):
+            block = await reader.begin_nested()
+            await reader.execute(select(Author))
+            await session.execute(select(Author))
+            await block.rollback()
+        await session.execute(INSERT)
+        await session.commit()
+    assert find_schemas(url) == ["tenant"]
+
+
+async def test_strict_session_keeps_its_tenant_after_its_rolled_back_override(url):
+    async with (
+        open_participant(url, auto_enlist="strict") as (coordinator, _, engine),
+        coordinator.transaction(),
+        engine.connect() as connection,
+        AsyncSession(engine) as session,
+    ):
+        event.listen(session.sync_session, "after_begin", select_tenant)
+        savepoint = await connection.begin_nested()
+        block = await session.begin_nested()
+        await session.execute(text("SET LOCAL search_path = public"))
+        await block.rollback()
+        await savepoint.rollback()
+        await session.execute(INSERT)
+        await session.commit()
+    assert find_schemas(url) == ["tenant"]
+
+
+async def test_connection_continues_after_the_failed_flush_of_a_session_with_a_savepoint(url):
+    async with (
+        open_participant(url) as (coordinator, accounts, engine),
+        engine.connect() as connection,
+        coordinator.transaction(),
+    ):
+        await accounts.enlist(connection)
+        async with AsyncSession(connection, join_transaction_mode="create_savepoint") as session:
+            event.listen(session.sync_session, "after_begin", select_tenant)
+            session.add(Author(id=10**12, name="ursula"))
+            with pytest.raises(DataError):
+                await session.commit()
+            await connection.execute(INSERT)
+    assert find_schemas(url) == ["public"]
+
+
+async def test_listener_can_try_a_setting_in_a_savepoint(url):
+    def try_role(session, transaction, connection):
+        select_tenant(connection)
+        with pytest.raises(DataError), connection.begin_nested():
+            connection.exec_driver_sql("SET LOCAL ROLE nobody")
+
+    async with open_participant(url) as (coordinator, accounts, _), coordinator.transaction():
+        session = await accounts.session()
+        event.listen(session.sync_session, "after_begin", try_role)
+        session.add(Author(name="ursula"))
     assert find_schemas(url) == ["tenant"]
