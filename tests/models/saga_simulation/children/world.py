@@ -189,6 +189,8 @@ class World:
             "secrets.token_hex": lambda size: draw.randbytes(size).hex(),
             "secrets.randbits": draw.getrandbits,
             "random.uniform": draw.uniform,
+            "random.random": Random(f"phases {self.seed}").random,
+            "random.choice": Random(f"choices {self.seed}").choice,
             "syncpoint.coordinator.coordinator.open_log": self._open_log,
             # As under pytest: any other timer can change the order of simultaneous ones.
             "syncpoint.coordinator.engine.recovery.sweeps.MARKER_CHECK_SECONDS": 86_400.0,
