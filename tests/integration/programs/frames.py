@@ -436,6 +436,7 @@ class Frame:
         with self.using(handle, runs_sql=True):
             self.model.settings.append(setting)
             yield
+        setting.has_run = True
         is_autocommit = node.via == ORM and not (self.is_active or self.savepoints)
         setting.binds_owner = not is_autocommit
         setting.binds_others = self.is_active
@@ -620,7 +621,8 @@ class Frame:
     def on_savepoint(self, node, execution):
         handle = self.find_handle(node)
         earlier = {*self.model.settings, *filter(is_on_server, self.model.effects)}
-        savepoint = Savepoint(handle, self, earlier)
+        finished_settings = {each for each in self.model.settings if each.has_run}
+        savepoint = Savepoint(handle, self, earlier, finished_settings)
         inner = replace(self, savepoints=(*self.savepoints, savepoint))
         unflushed = handle.list_effects(State.PENDING)
         was_broken = handle.is_broken

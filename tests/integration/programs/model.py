@@ -101,7 +101,9 @@ class Model:
             return False
         if self.shares_session and isinstance(error, InvalidRequestError):
             return False
-        if self._has_tasks and self._is_savepoint_conflict(error):
+        # A failed flush rolls back to its session's savepoint, which destroys the later ones.
+        has_failed_flush = any(each.has_failed_flush for each in self.savepoints)
+        if (self._has_tasks or has_failed_flush) and self._is_savepoint_conflict(error):
             return False
         # Another task's failure may reach the server before the model.
         may_have_failed = bool(self.errors) or self._has_tasks
@@ -109,7 +111,7 @@ class Model:
         return not (follows_failure or any(each.is_broken for each in frame.sessions))
 
     def _is_savepoint_conflict(self, error):
-        """Return True if the error can come from another task's `transaction()` block."""
+        """Return True if the error can come from a `transaction()` block that others disturb."""
         savepoints = (each for each in self.nodes.values() if isinstance(each, syntax.Savepoint))
         has_block = any(each.via == syntax.CONNECTION for each in savepoints)
         is_missing = re.search('savepoint "[^"]*" does not exist', str(error), re.IGNORECASE)

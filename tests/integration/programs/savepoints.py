@@ -19,6 +19,7 @@ class Savepoint:
     Attributes:
         opener: The frame around the block.
         earlier: The settings and effects that had reached a server when the block began.
+        finished_settings: The settings that are certain to precede its SAVEPOINT.
         contents: Descriptions of the block's statements that are not on its databases.
         has_returned: True once its body has ended without an exception.
     """
@@ -26,6 +27,7 @@ class Savepoint:
     handle: Handle
     opener: object
     earlier: set
+    finished_settings: set
     contents: set = field(default_factory=set)
     is_rolled_back: bool = False
     has_failed_flush: bool = False
@@ -88,13 +90,17 @@ class Savepoint:
                 else Circumstance.AFTER_OTHER_SAVEPOINT
             )
         for setting in self.opener.model.settings:
-            if setting in self.earlier or setting.transaction is not transaction:
+            if setting.transaction is not transaction or setting.db not in owner.dbs:
                 continue
-            if setting.db in owner.dbs and is_other_session(setting.handle, owner):
+            is_foreign = is_other_session(setting.handle, owner)
+            is_concurrent = setting.task is not self.opener.task
+            if is_foreign and is_concurrent and setting not in self.finished_settings:
+                self.opener.model.grounds.add(Ground.SAVEPOINT)  # it may undo that task's statement
+            if setting in self.earlier:
+                continue
+            if is_foreign:
                 setting.binds_others = False
-                if setting.task is not self.opener.task:  # it undoes another task's statement
-                    self.opener.model.grounds.add(Ground.SAVEPOINT)
-            elif setting.db in owner.dbs:
+            else:
                 setting.release()
 
     def _remove_callback(self, effect):

@@ -25,6 +25,7 @@ class Setting:
         is_restored: True while it takes precedence over the later settings of other sessions.
         binds_owner: False once its own session may have lost it.
         binds_others: False once the other users of its connection may have lost it.
+        has_run: True once its statement has ended without an error.
         task: The task or thread that has run it, or None for the function itself.
     """
 
@@ -36,6 +37,7 @@ class Setting:
     is_restored: bool = True
     binds_owner: bool = False
     binds_others: bool = False
+    has_run: bool = False
     task: object = None
 
     def release(self):
