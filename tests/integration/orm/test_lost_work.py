@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import nullcontext, suppress
+from contextlib import closing, nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
 from operator import methodcaller
@@ -425,3 +425,56 @@ async def test_use_after_a_call_in_the_callers_block_names_the_cause(make, kind)
             return count(target)
 
     assert await app.outside(request) == 1
+
+
+@pytest.mark.parametrize("is_raw", [False, True])
+async def test_connection_that_is_first_used_during_the_commit_stores_its_work(make, is_raw):
+    app = await make(auto_enlist="strict", pool_size=2)
+    tasks = []
+
+    def write(connection):
+        with closing(connection):
+            if is_raw:
+                connection.cursor().execute("INSERT INTO note (id) VALUES (2)")
+            else:
+                connection.execute(insert(Note).values(id=2))
+            connection.commit()
+
+    def endpoint():
+        app.add(1)
+        late = partial(write, app.engine.raw_connection() if is_raw else app.engine.connect())
+        context = copy_context()
+
+        def start(_):
+            if app.is_async:
+                task = asyncio.create_task(greenlet_spawn(late), context=context, eager_start=True)
+                tasks.append(task)
+            else:
+                context.run(run_concurrently, app, late)
+
+        current().after_end(start, first=True)
+
+    await app.run(endpoint)
+    await asyncio.gather(*tasks)
+    assert app.stored == [1, 2]
+
+
+async def test_rejected_flush_of_earlier_work_aborts_also_with_create_savepoint(make):
+    app = await make(auto_enlist="strict", pool_size=2)
+
+    def request():
+        with Session(app.engine, join_transaction_mode="create_savepoint") as session:
+            session.begin()
+            session.execute(insert(Note).values(id=1))
+            session.add(Note(id=2))
+
+            def endpoint():
+                with pytest.raises(ConfigurationError, match="written"):
+                    session.flush()
+                app.add(3)
+
+            app.call(endpoint)
+
+    with pytest.raises(TransactionAborted):
+        await app.outside(request)
+    assert app.stored == []
