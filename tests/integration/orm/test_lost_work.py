@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
 from operator import methodcaller
 
+import psycopg
 import pytest
 from sqlalchemy import event, insert
 from sqlalchemy.exc import InvalidRequestError
@@ -19,6 +21,7 @@ from syncpoint import ConfigurationError, TransactionAborted, TransactionError
 from syncpoint.coordinator.transaction.context import current
 from syncpoint.participants.orm.sqlalchemy.enlisted_connection import ConnectionGuard
 from tests.integration.orm.notes_app import Note, count, on, run_concurrently
+from tests.support.servers.postgres import query
 from tests.support.waiting import until, until_blocking
 
 pytestmark = on("psycopg", "asyncpg")
@@ -478,3 +481,57 @@ async def test_rejected_flush_of_earlier_work_aborts_also_with_create_savepoint(
     with pytest.raises(TransactionAborted):
         await app.outside(request)
     assert app.stored == []
+
+
+async def test_raw_connection_waits_for_the_outcome_of_the_commit(make, second_database):
+    app = await make(auto_enlist="strict", pool_size=2)
+    threads = ThreadPoolExecutor(1)
+    writes = []
+
+    def write(connection):
+        with closing(connection):
+            connection.cursor().execute("INSERT INTO note (id) VALUES (2)")
+            connection.commit()
+
+    def endpoint():
+        app.add(1)
+        if app.is_async:
+            await_only(await_only(app.other.connection()).execute("INSERT INTO held VALUES (1)"))
+        else:
+            app.other.blocking.connection().execute("INSERT INTO held VALUES (1)")
+        return partial(write, app.engine.raw_connection()), copy_context()
+
+    with threads, psycopg.connect(second_database) as holder:
+        holder.execute("DROP TABLE IF EXISTS held")
+        holder.execute("CREATE TABLE held (id int UNIQUE DEFERRABLE INITIALLY DEFERRED)")
+        holder.commit()
+        holder.execute("INSERT INTO held VALUES (1)")  # the vote waits for it, and then fails
+        call = asyncio.create_task(app.run(lambda: writes.append(endpoint())))
+        await until(lambda: query(second_database, "SELECT 1 FROM pg_locks WHERE NOT granted"))
+        ((late, context),) = writes
+        if app.is_async:
+            writing = asyncio.create_task(greenlet_spawn(late), context=context)
+        else:
+            writing = asyncio.wrap_future(threads.submit(context.run, late))
+        await asyncio.wait([writing], timeout=0.3)
+        holder.commit()
+        with pytest.raises(TransactionAborted):
+            await call
+        with pytest.raises(TransactionError, match="has aborted"):
+            await writing
+        holder.execute("DROP TABLE held")
+    assert app.stored == []
+
+
+async def test_cursor_of_an_open_raw_connection_fails_after_the_end(make):
+    app = await make(auto_enlist="strict")
+
+    def request():
+        cursor = app.call(lambda: app.engine.raw_connection().cursor())
+        errors = app.engine.dialect.loaded_dbapi.Error
+        with pytest.raises(errors):
+            cursor.execute("INSERT INTO note (id) VALUES (1)")
+        app.add(2)
+
+    await app.outside(request)
+    assert app.stored == [2]

@@ -102,7 +102,7 @@ class Model:
         if self.shares_session and isinstance(error, InvalidRequestError):
             return False
         # A failed flush rolls back to its session's savepoint, which destroys the later ones.
-        has_failed_flush = any(each.has_failed_flush for each in self.savepoints)
+        has_failed_flush = any(each.has_failed_flush for each in frame.enclosing_savepoints)
         if (self._has_tasks or has_failed_flush) and self._is_savepoint_conflict(error):
             return False
         # Another task's failure may reach the server before the model.
