@@ -507,6 +507,7 @@ async def test_raw_connection_waits_for_the_outcome_of_the_commit(make, second_d
         holder.commit()
         holder.execute("INSERT INTO held VALUES (1)")  # the vote waits for it, and then fails
         call = asyncio.create_task(app.run(lambda: writes.append(endpoint())))
+        await until(lambda: writes)
         await until(lambda: query(second_database, "SELECT 1 FROM pg_locks WHERE NOT granted"))
         ((late, context),) = writes
         if app.is_async:
