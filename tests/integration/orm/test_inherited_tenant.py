@@ -125,7 +125,7 @@ async def test_provided_session_inherits_the_tenant(app):
 )
 async def test_session_selects_its_tenant_through_a_function(app, body):
     app.query(
-        "CREATE OR REPLACE FUNCTION log_in(tenant text) RETURNS void LANGUAGE plpgsql "
+        "CREATE OR REPLACE FUNCTION enter_tenant(tenant text) RETURNS void LANGUAGE plpgsql "
         f"AS $$ BEGIN {body}; END $$"
     )
 
@@ -140,7 +140,7 @@ async def test_session_selects_its_tenant_through_a_function(app, body):
 
     with pytest.raises(TransactionError, match=r"has set app\.tenant"):
         await serve(app, partial(request, "SELECT lower('Birch')"), "ash")
-    await serve(app, partial(request, "SELECT log_in('birch')"), "ash")
+    await serve(app, partial(request, "SELECT enter_tenant('birch')"), "ash")
     assert read_tenants(app) == ["ash", "birch", "ash"]
 
 
