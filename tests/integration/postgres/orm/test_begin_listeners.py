@@ -28,7 +28,7 @@ class Undo(Exception):
 def url(database):
     create_tables(database)
     with psycopg.connect(database, autocommit=True) as connection:
-        connection.execute("CREATE SCHEMA tenant")
+        connection.execute("DROP SCHEMA IF EXISTS tenant CASCADE; CREATE SCHEMA tenant")
         connection.execute("CREATE TABLE tenant.author (id serial, name text)")
         yield database
         connection.execute("DROP SCHEMA tenant CASCADE")
