@@ -8,6 +8,7 @@ from contextlib import closing, nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
 from operator import methodcaller
+from unittest.mock import Mock
 
 import psycopg
 import pytest
@@ -19,6 +20,7 @@ from sqlalchemy.util import await_only, greenlet_spawn
 
 from syncpoint import ConfigurationError, TransactionAborted, TransactionError
 from syncpoint.coordinator.transaction.context import current
+from syncpoint.participants.orm import late_writes
 from syncpoint.participants.orm.sqlalchemy.enlisted_connection import ConnectionGuard
 from tests.integration.orm.notes_app import Note, count, on, run_concurrently
 from tests.support.servers.postgres import query
@@ -483,8 +485,12 @@ async def test_rejected_flush_of_earlier_work_aborts_also_with_create_savepoint(
     assert app.stored == []
 
 
-async def test_raw_connection_waits_for_the_outcome_of_the_commit(make, second_database):
+async def test_raw_connection_waits_for_the_outcome_of_the_commit(
+    make, second_database, monkeypatch
+):
     app = await make(auto_enlist="strict", pool_size=2)
+    waiting = Mock(wraps=late_writes._wait_for_commit)
+    monkeypatch.setattr(late_writes, "_wait_for_commit", waiting)
     threads = ThreadPoolExecutor(1)
     writes = []
 
@@ -514,7 +520,7 @@ async def test_raw_connection_waits_for_the_outcome_of_the_commit(make, second_d
             writing = asyncio.create_task(greenlet_spawn(late), context=context)
         else:
             writing = asyncio.wrap_future(threads.submit(context.run, late))
-        await asyncio.wait([writing], timeout=0.3)
+        await until(lambda: waiting.called or writing.done())
         holder.commit()
         with pytest.raises(TransactionAborted):
             await call
