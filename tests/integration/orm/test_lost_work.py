@@ -485,8 +485,9 @@ async def test_rejected_flush_of_earlier_work_aborts_also_with_create_savepoint(
     assert app.stored == []
 
 
+@pytest.mark.parametrize("uses_info", [False, True])
 async def test_raw_connection_waits_for_the_outcome_of_the_commit(
-    make, second_database, monkeypatch
+    make, second_database, monkeypatch, uses_info
 ):
     app = await make(auto_enlist="strict", pool_size=2)
     waiting = Mock(wraps=late_writes._wait_for_commit)
@@ -496,6 +497,8 @@ async def test_raw_connection_waits_for_the_outcome_of_the_commit(
 
     def write(connection):
         with closing(connection):
+            if uses_info:
+                connection.info["is_late"] = True
             connection.cursor().execute("INSERT INTO note (id) VALUES (2)")
             connection.commit()
 
