@@ -45,7 +45,7 @@ class ListenerSettings:
         self._connection = connection
         self._shared = shared
         self._selections: dict[SessionTransaction | None, _Selection] = {}
-        """By the transaction of the session. None stands for that of the connection."""
+        """By the transaction of the session. None is the key of the connection itself."""
         self._changing: set[str] = set()
 
     def before_statement(self, statement: str, parameters: Any) -> None:
