@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, nullcontext, suppress
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from functools import partial
 from operator import methodcaller
 from unittest.mock import Mock
@@ -485,9 +485,9 @@ async def test_rejected_flush_of_earlier_work_aborts_also_with_create_savepoint(
     assert app.stored == []
 
 
-@pytest.mark.parametrize("uses_info", [False, True])
+@pytest.mark.parametrize("use", ["cursor", "info first", "empty context", "driver"])
 async def test_raw_connection_waits_for_the_outcome_of_the_commit(
-    make, second_database, monkeypatch, uses_info
+    make, second_database, monkeypatch, use
 ):
     app = await make(auto_enlist="strict", pool_size=2)
     waiting = Mock(wraps=late_writes._wait_for_commit)
@@ -497,10 +497,17 @@ async def test_raw_connection_waits_for_the_outcome_of_the_commit(
 
     def write(connection):
         with closing(connection):
-            if uses_info:
+            if use == "info first":
                 connection.info["is_late"] = True
-            connection.cursor().execute("INSERT INTO note (id) VALUES (2)")
+            target = connection.driver_connection if use == "driver" else connection
+            target.cursor().execute("INSERT INTO note (id) VALUES (2)")
             connection.commit()
+
+    async def write_on_driver(connection):
+        try:
+            await connection.driver_connection.execute("INSERT INTO note (id) VALUES (2)")
+        finally:
+            await greenlet_spawn(connection.close)
 
     def endpoint():
         app.add(1)
@@ -508,7 +515,7 @@ async def test_raw_connection_waits_for_the_outcome_of_the_commit(
             await_only(await_only(app.other.connection()).execute("INSERT INTO held VALUES (1)"))
         else:
             app.other.blocking.connection().execute("INSERT INTO held VALUES (1)")
-        return partial(write, app.engine.raw_connection()), copy_context()
+        return app.engine.raw_connection(), Context() if use == "empty context" else copy_context()
 
     with threads, psycopg.connect(second_database) as holder:
         holder.execute("DROP TABLE IF EXISTS held")
@@ -518,11 +525,12 @@ async def test_raw_connection_waits_for_the_outcome_of_the_commit(
         call = asyncio.create_task(app.run(lambda: writes.append(endpoint())))
         await until(lambda: writes)
         await until(lambda: query(second_database, "SELECT 1 FROM pg_locks WHERE NOT granted"))
-        ((late, context),) = writes
+        ((raw, context),) = writes
         if app.is_async:
-            writing = asyncio.create_task(greenlet_spawn(late), context=context)
+            late = write_on_driver(raw) if use == "driver" else greenlet_spawn(write, raw)
+            writing = asyncio.create_task(late, context=context)
         else:
-            writing = asyncio.wrap_future(threads.submit(context.run, late))
+            writing = asyncio.wrap_future(threads.submit(context.run, write, raw))
         await until(lambda: waiting.called or writing.done())
         holder.commit()
         with pytest.raises(TransactionAborted):
