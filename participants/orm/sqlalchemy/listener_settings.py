@@ -19,6 +19,7 @@ from syncpoint.coordinator.transaction.savepoints import Savepoint
 from ...sql_scanner import scan
 from . import sqlalchemy_compat
 from .local_settings import (
+    OwnSettings,
     find_tenant_settings,
     may_change_settings,
     only_changes_settings,
@@ -34,8 +35,19 @@ class _Selection:
 
     savepoints: list[Savepoint]
     """Those whose rollback undoes the settings."""
-    values: dict[str, set[str]] = field(default_factory=dict)
-    """The values of the listeners and of the program's later statements. A failed SET has none."""
+    values: dict[str, dict[str, list[Savepoint]]] = field(default_factory=dict)
+    """Each setting's values, with the savepoints whose rollback cancels the program's choice.
+
+    The listener's value comes first, and has none. A failed SET has no value.
+    """
+
+    def add(self, name: str, value: str, savepoints: list[Savepoint]) -> None:
+        if not self.is_chosen(name, value):
+            self.values[name][value] = savepoints if self.values[name] else []
+
+    def is_chosen(self, name: str, value: str | None) -> bool:
+        values = self.values[name]
+        return value in values and not any(each.is_rolled_back for each in values[value])
 
 
 class ListenerSettings:
@@ -48,7 +60,7 @@ class ListenerSettings:
         """By the transaction of the session. None is the key of the connection itself."""
         self._changing: set[str] = set()
 
-    def before_statement(self, statement: str, parameters: Any) -> None:
+    def before_statement(self, statement: str, parameters: Any, own: OwnSettings | None) -> None:
         """Raise and abort if the statement would run without the settings of the listeners."""
         summary = scan(statement, "postgresql")
         self._changing = set()
@@ -60,14 +72,14 @@ class ListenerSettings:
                 if root is not None and sqlalchemy_compat.has_ended(root):
                     del self._selections[root]
                 elif any(each.is_rolled_back for each in selection.savepoints):
-                    self._check(selection)
+                    self._check(selection, {} if own is None else own.values)
 
     def after_statement(self) -> None:
         """Record the new values, also if the program has replaced those of the listeners."""
         for selection in self._selections.values() if self._changing else ():
             if names := sorted(self._changing & selection.values.keys()):
                 for name, value in read_settings(self._connection, names).items():
-                    selection.values[name].add(value)
+                    selection.add(name, value, self._shared.list_savepoints())
 
     def _note_listener(self) -> None:
         root = None
@@ -80,14 +92,18 @@ class ListenerSettings:
         if self._changing and (savepoints := self._shared.list_savepoints()):
             selection = self._selections.setdefault(root, _Selection(savepoints))
             selection.savepoints = savepoints
-            selection.values |= {name: set() for name in self._changing}
+            selection.values |= {name: {} for name in self._changing}
 
-    def _check(self, selection: _Selection) -> None:
+    def _check(self, selection: _Selection, restored: dict[str, str]) -> None:
+        """`restored` has the values that `"strict"` keeps through other connections' rollbacks."""
         current = read_settings(self._connection, list(selection.values))
+        for name, value in restored.items():
+            if value in selection.values.get(name, ()):
+                selection.add(name, value, self._shared.list_savepoints())
         undone = [
             name
             for name, values in selection.values.items()
-            if values and current.get(name) not in values
+            if values and not selection.is_chosen(name, current.get(name))
         ]
         if not undone:
             selection.savepoints = self._shared.list_savepoints()
@@ -96,7 +112,7 @@ class ListenerSettings:
             f"a `begin` or `after_begin` listener set {', '.join(undone)} inside a savepoint on "
             f"{self._shared.database.participant.name}, whose rollback has undone that: call "
             "session.connection() or Connection.begin() before the savepoint, so that the listener "
-            "runs outside it, or close the session inside the savepoint"
+            "runs outside it"
         )
         self._shared.transaction.doom(TransactionAborted(message))
         raise TransactionError(message)

@@ -179,6 +179,26 @@ async def test_tenant_of_a_rolled_back_nested_block_does_not_satisfy_the_check(u
     assert find_schemas(url) == []
 
 
+@pytest.mark.parametrize("switches_back", [False, True])
+@pytest.mark.parametrize("auto_enlist", [False, "strict"])
+async def test_rolled_back_choice_of_the_default_does_not_satisfy_the_check(
+    url, auto_enlist, switches_back
+):
+    with expect_rejection():
+        async with (
+            open_participant(url, auto_enlist=auto_enlist) as (coordinator, accounts, _),
+            coordinator.transaction(),
+        ):
+            session = await accounts.session()
+            event.listen(session.sync_session, "after_begin", select_tenant)
+            async with (await accounts.connection()).transaction(force_rollback=True):
+                await session.execute(text("SET LOCAL search_path TO DEFAULT"))
+                if switches_back:
+                    await session.execute(text(SELECT_TENANT))
+            session.add(Author(name="ursula"))
+    assert find_schemas(url) == []
+
+
 async def test_connection_continues_after_a_session_that_ended_in_the_savepoint(url):
     async with (
         open_participant(url) as (coordinator, accounts, engine),
@@ -196,7 +216,8 @@ async def test_connection_continues_after_a_session_that_ended_in_the_savepoint(
     assert find_schemas(url) == ["public"]
 
 
-async def test_strict_session_keeps_its_tenant_after_savepoint_of_other_connection(url):
+@pytest.mark.parametrize("override", [None, "public", "DEFAULT"])
+async def test_strict_session_keeps_its_tenant_after_savepoint_of_other_connection(url, override):
     async with (
         open_participant(url, auto_enlist="strict") as (coordinator, _, engine),
         coordinator.transaction(),
@@ -206,10 +227,12 @@ async def test_strict_session_keeps_its_tenant_after_savepoint_of_other_connecti
         event.listen(session.sync_session, "after_begin", select_tenant)
         savepoint = await connection.begin_nested()
         await session.execute(select(Author))
+        if override:
+            await session.execute(text(f"SET LOCAL search_path = {override}"))
         await savepoint.rollback()
         await session.execute(INSERT)
         await session.commit()
-    assert find_schemas(url) == ["tenant"]
+    assert find_schemas(url) == ["public" if override else "tenant"]
 
 
 async def test_strict_session_keeps_its_tenant_beside_a_stream_of_another(url):
