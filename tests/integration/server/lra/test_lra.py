@@ -256,8 +256,9 @@ async def test_lra_requires_token_unless_open(tmp_path: Path) -> None:
 
 
 async def test_hung_lra_participant_does_not_block_others(
-    lras: LRATestClient, shop: MockParticipants
+    shop: MockParticipants, lras: LRATestClient
 ) -> None:
+    """In this order the coordinator stops first, so the shop need not wait for its hung calls."""
     shop.hanging.add("stock")
     async with serving(shop) as elsewhere:  # the same participants, at another address
         closing = []
