@@ -62,11 +62,9 @@ test: setup  ## run `make check` and the main tests; AREA=postgres runs all test
 test-all: test  ## run `make test`, then the tests of other servers, browsers and older releases
 	$(if $(AREA),,@$(MAKE) --no-print-directory test-remainder)
 
-# Its tests start many servers and processes. More workers would only starve those.
-test-remainder: PARALLEL = logical
 test-remainder: $(COLLECTED)-remainder
 	@$(PYTEST) --suite=remainder
-	@SYNCPOINT_TEST_KAFKA=3.9 $(PYTEST) $(ON_KAFKA_3)
+	@$(MAKE) --no-print-directory remainder-kafka-3.9
 
 # Downloads a suite's servers and compiles its modules once, which every worker would otherwise do.
 # The test run reports collection errors.

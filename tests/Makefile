@@ -26,6 +26,11 @@ LONG_ON_KAFKA_3 := $(KAFKA_3_COMMON) tests/integration/kafka/consuming \
 	$(patsubst %,tests/integration/kafka/test_%.py, \
 	add_partitions kafka_blocking kafka_faults kafka_participant relay_order relay_outages sending)
 
+# Each worker starts a broker of its own.
+remainder-kafka-3.9: PARALLEL = logical
+remainder-kafka-3.9:
+	@SYNCPOINT_TEST_KAFKA=3.9 $(PYTEST) $(ON_KAFKA_3)
+
 long-%:
 	@echo "Part $*"
 	@$(PYTEST) --suite=$*

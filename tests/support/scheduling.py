@@ -19,6 +19,8 @@ DIRECTORIES = ("models", "faults", "released", "repository", "integration", "uni
 
 WORKERS_PER_CORE = 2
 """A worker spends about half of its time waiting for servers and their timers."""
+REMAINDER_WORKERS_PER_CORE = 1.5
+"""Its tests start many servers and processes. More workers would only starve those."""
 MAX_WORKERS = 8
 
 SOURCE_CHECKS = "tests/repository/test_"
@@ -30,8 +32,13 @@ _kafka_fixtures: list[tuple[pytest.FixtureDef[Any], Any]] = []
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     """Return the number of workers. `-n logical` is for tests that never wait."""
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
-    per_core = WORKERS_PER_CORE if config.option.numprocesses == "auto" else 1
-    return min((cores or 1) * per_core, MAX_WORKERS)
+    if config.option.numprocesses == "logical":
+        per_core = 1
+    elif config.getoption("suite") == "remainder":
+        per_core = REMAINDER_WORKERS_PER_CORE
+    else:
+        per_core = WORKERS_PER_CORE
+    return min(int((cores or 1) * per_core), MAX_WORKERS)
 
 
 @pytest.hookimpl(trylast=True)
