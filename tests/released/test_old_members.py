@@ -17,6 +17,7 @@ from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.members import detector
 from syncpoint.coordinator.members.processes import ProcessIdentity
 from tests.released.processes import Process
+from tests.support.marks import long
 from tests.support.waiting import until_blocking
 
 MEMBER = """
@@ -107,7 +108,7 @@ def test_stale_heartbeat_without_a_release_does_not_block_opening(
     assert run("recover")[0] == 0
 
 
-@pytest.mark.parametrize("log_url", ["postgresql", "etcd"], indirect=True)
+@pytest.mark.parametrize("log_url", ["postgresql", long("etcd")], indirect=True)
 def test_member_that_was_killed_on_another_host_does_not_block_recovery(
     v0_8_0, log_url, start_member, run, monkeypatch
 ):

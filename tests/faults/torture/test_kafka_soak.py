@@ -33,6 +33,7 @@ app.add_middleware(leak)
 """
 
 
+@pytest.mark.long
 async def test_short_pass_finds_no_violation(tmp_path: Path) -> None:
     options = Options(seed=1, scenarios=SHORT_PASS)
     assert await soak_kafka(options, tmp_path, print) == [], f"the evidence is in {tmp_path}"

@@ -231,7 +231,7 @@ def visit(page: Page, paths: list[str], source: str) -> dict[str, list[str]]:
     return {path: found for path, found in faults.items() if found}
 
 
-@pytest.mark.parametrize("outage", long_except(list(OUTAGES), "log hangs", "database down"))
+@pytest.mark.parametrize("outage", long_except(list(OUTAGES), "database down"))
 def test_every_page_names_the_failed_source_and_recovers(site, overview, service, outage):
     source, cause_outage = OUTAGES[outage]
     paths = site.list_paths(service)

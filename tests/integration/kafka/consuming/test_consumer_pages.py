@@ -191,6 +191,7 @@ def test_enter_does_not_open_discard_and_a_double_click_discards(browser, runnin
         expect(page.get_by_role("heading", level=1)).to_have_text("Consumers")
 
 
+@pytest.mark.long
 def test_long_and_short_names_fit_on_each_page(browser, running, orders):
     group = "com.example." + "billing_invoices_" * 8
     with psycopg.connect(orders.url) as connection:

@@ -191,6 +191,7 @@ def test_healthy_installation_shows_no_problem(browser, installation, source):
     )
 
 
+@pytest.mark.long
 def test_disabled_trigger_is_the_only_problem_shown(browser, installation):
     directory, orders = installation
     orders.query(f"ALTER TABLE {TABLE} DISABLE TRIGGER {TRIGGER}")
