@@ -14,14 +14,13 @@ from syncpoint.coordinator.errors import LogFull, LogUnavailable
 from syncpoint.coordinator.log.base import Log, Proposal
 from syncpoint.coordinator.log.etcd import EtcdLog
 from syncpoint.coordinator.log.kv.store import LogStore
-from syncpoint.coordinator.stores.etcd.client import EtcdStore
 from syncpoint.coordinator.stores.etcd.messages import EtcdURL
 from syncpoint.coordinator.stores.operations import Delete, KVTransaction, Put
 from syncpoint.participants.memory import Memory
 from tests.integration.conformance.journal_suite import create_finished_saga
 from tests.integration.conformance.journal_suite_commits import make_tombstone
 from tests.integration.conformance.log_suite import LogHarness, assert_recorded, finish_all
-from tests.support.servers.etcd import administer, connected, new_prefix
+from tests.support.servers.etcd import connected, free_space, new_prefix
 from tests.support.waiting import until
 from tests.unit.scripted import FAST_SETTINGS
 
@@ -34,16 +33,6 @@ def small_etcd() -> Iterator[EmbeddedEtcd]:
     settings = {**QUICK, "quota-backend-bytes": str(QUOTA)}
     with EmbeddedEtcd(1, settings, version=OLD) as etcd:
         yield etcd
-
-
-async def free_space(small: EmbeddedEtcd, client: EtcdStore) -> None:
-    """Compact, defragment and disarm the alarm, as an operator does after deleting keys."""
-    done = await client.perform(KVTransaction(then=(Delete(b"no such key"),)))
-    await client.compact(done.revision)
-    await asyncio.to_thread(administer, small[0], "maintenance/defragment")
-    (status,) = await client.status()
-    alarm = {"memberID": str(status.member), "alarm": "NOSPACE"}
-    await asyncio.to_thread(administer, small[0], "maintenance/alarm", action="DEACTIVATE", **alarm)
 
 
 async def fill(log: Log, harness: LogHarness) -> bool:
@@ -84,8 +73,8 @@ async def test_batched_decisions_count_against_quota(
     monkeypatch.undo()
     await harness.close()
     async with connected(small_etcd.url("shop")) as client:
-        await client.perform(KVTransaction(then=(Delete(b"shop/", b"shop0"),)))
-        await free_space(small_etcd, client)
+        deleted = await client.perform(KVTransaction(then=(Delete(b"shop/", b"shop0"),)))
+        await free_space(small_etcd[0], deleted.revision)
 
 
 async def test_full_log_purges_below_horizon(small_etcd: EmbeddedEtcd) -> None:
@@ -112,8 +101,10 @@ async def test_full_log_purges_below_horizon(small_etcd: EmbeddedEtcd) -> None:
     with pytest.raises(LogFull):
         await log.propose(Proposal(full, harness.commit(full, "orders")))
     async with connected(small_etcd.url("shop")) as client:
-        await client.perform(KVTransaction(then=(Delete(b"shop/record/", b"shop/record0"),)))
-        await free_space(small_etcd, client)
+        deleted = await client.perform(
+            KVTransaction(then=(Delete(b"shop/record/", b"shop/record0"),))
+        )
+        await free_space(small_etcd[0], deleted.revision)
     assert assert_recorded(
         await log.propose(Proposal(full, harness.commit(full, "orders")))
     ).created
@@ -147,7 +138,7 @@ async def test_full_log_delays_running_transactions_and_rejects_new_ones(
         may_commit.set()
         await until(lambda: a.store.prepared and b.store.prepared)
         assert not transferring.done()
-        await client.perform(KVTransaction(then=(Delete(b"others/", b"others0"),)))
-        await free_space(small_etcd, client)
+        deleted = await client.perform(KVTransaction(then=(Delete(b"others/", b"others0"),)))
+        await free_space(small_etcd[0], deleted.revision)
         await transferring
         assert (a.committed, b.committed) == ({"alice": 1}, {"bob": 1})

@@ -12,6 +12,7 @@ import json
 import secrets
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Any
 
 import pytest
@@ -113,3 +114,13 @@ def administer(node: EtcdNode, path: str, *, token: str = "", **request: object)
         connection.close()
     assert response.status == 200, content
     return dict(json.loads(content))
+
+
+async def free_space(node: EtcdNode, revision: int) -> None:
+    """Compact, defragment and disarm the alarm, as an operator does after deleting keys."""
+    call = partial(asyncio.to_thread, administer, node)
+    # Without `physical`, etcd responds first, and defragmenting can copy the deleted keys.
+    await call("kv/compaction", revision=revision, physical=True)
+    await call("maintenance/defragment")
+    member = (await call("maintenance/status"))["header"]["member_id"]
+    await call("maintenance/alarm", action="DEACTIVATE", memberID=member, alarm="NOSPACE")
