@@ -37,6 +37,7 @@ def charge(payments: str, card: str, key: str) -> None:
     try:
         urlopen(request, timeout=5).close()
     except HTTPError as error:
+        error.close()
         if error.code == 402:
             raise CardDeclined(f"the card is {card}") from error
         raise

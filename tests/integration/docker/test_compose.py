@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import json
-import ssl
 import subprocess
-import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
+import httpx
 import pytest
 
 from tests.integration.docker.partial_transfer import (
@@ -49,13 +47,10 @@ def running() -> Iterator[None]:
 
 def is_ready(port: int) -> bool:
     """Query a coordinator's readiness over TLS, accepting its self-signed certificate."""
-    context = ssl._create_unverified_context()
     try:
-        with urllib.request.urlopen(
-            f"https://127.0.0.1:{port}/readyz", context=context
-        ) as response:
-            return bool(json.load(response)["ready"])
-    except OSError:
+        response = httpx.get(f"https://127.0.0.1:{port}/readyz", verify=False)
+        return bool(response.raise_for_status().json()["ready"])
+    except httpx.HTTPError:
         return False
 
 

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
-import urllib.request
 import uuid
 from contextlib import asynccontextmanager
 
+import httpx
 import pytest
 import trustme
 
@@ -143,9 +142,7 @@ class SecuredConsul(EmbeddedConsul):
 
     def put_acl(self, path, **body):
         url, headers = f"http://{self[0].address}/v1/acl/{path}", {"X-Consul-Token": ROOT_TOKEN}
-        request = urllib.request.Request(url, json.dumps(body).encode(), headers, method="PUT")
-        with urllib.request.urlopen(request, timeout=20) as response:
-            return json.load(response)
+        return httpx.put(url, json=body, headers=headers, timeout=20).raise_for_status().json()
 
     def grant(self, rules):
         """Return a new policy and the secret of a token that has it."""
@@ -156,7 +153,7 @@ class SecuredConsul(EmbeddedConsul):
     def accepts_tokens(self):
         try:
             return bool(self.grant(""))
-        except OSError:
+        except httpx.HTTPError:
             return False
 
     def _wait_until_ready(self, servers, give_up):

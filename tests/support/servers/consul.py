@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import os
-import urllib.request
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+import httpx
 import pytest
 
 from syncpoint.coordinator.embedded import downloads
@@ -31,11 +31,10 @@ class ConsulServer(ClusterNode):
     def leader_address(self) -> str:
         """The RPC address of the leader, or an empty string if there is none."""
         url = f"http://{self.address}/v1/status/leader"
-        with (
-            suppress(OSError),
-            urllib.request.urlopen(url, timeout=_REQUEST_TIMEOUT) as response,
-        ):
-            return response.read().decode().strip().strip('"')
+        with suppress(httpx.HTTPError):
+            # The URL needs no certificates, and loading them would slow every poll.
+            response = httpx.get(url, timeout=_REQUEST_TIMEOUT, verify=False)
+            return str(response.raise_for_status().json())
         return ""
 
     @property
