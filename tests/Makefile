@@ -19,12 +19,12 @@ ON_15 := $(addprefix tests/integration/postgres/,barriers diagnostics/test_postg
 	twophase/test_postgres_faults.py twophase/test_postgres_votes.py) tests/integration/differential
 
 # `make test-remainder` runs ON_KAFKA_3 on Kafka 3.9. The long parts add their long tests, and more modules.
-KAFKA_3_COMMON := tests/faults/crash/test_kafka_crash.py $(patsubst %,tests/integration/kafka/test_%.py, \
-	consumer* late_requests modes outbox_command recover relay relay_crash)
-ON_KAFKA_3 := $(KAFKA_3_COMMON) tests/integration/kafka/consuming/test_position_rows.py
-LONG_ON_KAFKA_3 := $(KAFKA_3_COMMON) tests/integration/kafka/consuming \
+ON_KAFKA_3 := $(patsubst %,tests/integration/kafka/test_%.py,consumer modes recover relay) \
+	tests/integration/kafka/consuming/test_position_rows.py
+LONG_ON_KAFKA_3 := tests/faults/crash/test_kafka_crash.py tests/integration/kafka/consuming \
 	$(patsubst %,tests/integration/kafka/test_%.py, \
-	add_partitions kafka_blocking kafka_faults kafka_participant relay_order relay_outages sending)
+	add_partitions consumer* kafka_blocking kafka_faults kafka_participant late_requests modes \
+	outbox_command recover relay relay_crash relay_order relay_outages sending)
 
 # Each worker starts a broker of its own.
 remainder-kafka-3.9: PARALLEL = logical

@@ -10,6 +10,7 @@ import pytest
 
 from tests.released.processes import Process
 from tests.released.versions import run
+from tests.support.marks import long
 from tests.support.operations import hanging_owner
 from tests.support.operations.aborts import abort, find_published, owner_process, waiting_client
 from tests.support.operations.hanging_owner import LOCK, create_coordinator, write_config
@@ -19,7 +20,7 @@ OWNER = Path(hanging_owner.__file__).read_text()
 COMMAND = "import sys; from syncpoint._operations.cli import main; sys.exit(main(sys.argv[1:]))"
 
 
-@pytest.mark.parametrize("log_url", ["sqlite", "postgresql"], indirect=True)
+@pytest.mark.parametrize("log_url", [long("sqlite"), "postgresql"], indirect=True)
 async def test_release_lists_a_running_transaction(v0_9_0, log_url, database, tmp_path):
     """The owner's heartbeat has an identified session, its own lock, and a killed member's work."""
     write_config(tmp_path, log_url, database)

@@ -157,6 +157,7 @@ PLANTED = (
 )
 
 
+@pytest.mark.long
 def test_planted_breaks_of_each_kind_are_reported(v0_9_0: Path, tmp_path: Path) -> None:
     broken = shutil.copytree(v0_9_0, tmp_path / "broken", symlinks=True)
     for path in (*broken.rglob("*.py"), *broken.glob("*.dist-info/METADATA")):

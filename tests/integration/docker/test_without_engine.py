@@ -173,6 +173,7 @@ def test_pg_dump_is_as_new_as_every_server() -> None:
     assert client and int(client[1]) >= max(NEWEST_MAJOR, *servers)
 
 
+@pytest.mark.long
 def test_services_share_decision_log(
     images: dict[str, Image], tmp_path: Path, cleanup: ExitStack
 ) -> None:

@@ -161,6 +161,7 @@ async def test_order_commits_with_its_record_or_not_at_all(
 
 
 @pytest.mark.parametrize("library", long_except(["psycopg", "sqlalchemy", "django"], "django"))
+@pytest.mark.long
 async def test_services_work_through_pgbouncer_in_transaction_mode(
     reader: Reader, brokers: Brokers, library: str
 ) -> None:
@@ -184,6 +185,7 @@ async def test_services_work_through_pgbouncer_in_transaction_mode(
     assert [process.poll() for process in processes] == [None] * 3
 
 
+@pytest.mark.long
 async def test_processes_follow_a_switchover_and_ask_for_a_restart_after_a_restore(
     tmp_path: Path, brokers: Brokers, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -12,6 +12,7 @@ import pytest
 from aiokafka import AIOKafkaProducer
 
 from syncpoint.participants.kafka.embedded import Brokers
+from tests.support.marks import long
 from tests.support.servers.kafka_versions import MODE
 from tests.support.servers.postgres import gids, query
 
@@ -70,7 +71,7 @@ async def run_consumer(*arguments: str) -> int:
             await process.wait()
 
 
-@pytest.mark.parametrize("size", ["1", "2"], ids=["single", "batch"])
+@pytest.mark.parametrize("size", [long("1", id="single"), pytest.param("2", id="batch")])
 @pytest.mark.parametrize("point", POINTS[MODE])
 async def test_consumer_crash_commits_every_record_once(
     broker: Brokers, topic: str, database: str, tmp_path: Path, point: str, size: str

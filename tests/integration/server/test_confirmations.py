@@ -139,6 +139,7 @@ def test_double_click_on_abort_reports_the_abort(config, stage, browser):
             assert stage.prepared() == []
 
 
+@pytest.mark.long
 def test_double_click_acts_once_and_a_new_preview_acts_again(page, directory, audit):
     declare_schedule(directory, "nightly")
     for count in (1, 2):

@@ -66,6 +66,7 @@ def tab_to(page: Page, name: str) -> None:
     raise AssertionError(f"{name!r} cannot be reached with the keyboard")
 
 
+@pytest.mark.long
 def test_dashboard_aborts_hung_transaction_by_keyboard(
     config: Path, stage: DatabaseEnvironment, running: Daemon, browser: Browser
 ) -> None:

@@ -16,6 +16,7 @@ from syncpoint import Coordinator
 from syncpoint._operations.server.access.tokens import Role
 from tests.integration.server.pages import start_session
 from tests.support.browser import browser, open_page
+from tests.support.marks import long
 from tests.support.operations import hanging_owner
 from tests.support.operations.aborts import find_published
 from tests.support.servers.daemon import daemon
@@ -97,7 +98,7 @@ def test_abort_lets_the_waiting_client_continue(tmp_path, database, owner, brows
     assert "an operator has aborted it" in owner.stdout.readline()
 
 
-@pytest.mark.parametrize("is_bulk", [False, True])
+@pytest.mark.parametrize("is_bulk", [False, long(True)])
 def test_api_frees_the_locks_of_a_frozen_owner(tmp_path, database, owner, is_bulk):
     transaction = owner.stdout.readline().strip()
     path = "/transactions/abort" if is_bulk else f"/transactions/{transaction}/resolve"
@@ -116,6 +117,7 @@ def test_api_frees_the_locks_of_a_frozen_owner(tmp_path, database, owner, is_bul
             response.result().raise_for_status()
 
 
+@pytest.mark.long
 def test_locks_that_remain_are_shown_until_they_are_free(
     tmp_path, database, watcher, owner, browser
 ):

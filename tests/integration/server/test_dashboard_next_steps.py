@@ -56,6 +56,7 @@ def page(running, browser):
         yield page
 
 
+@pytest.mark.long
 def test_overview_has_state_problems_and_transactions_on_first_screen(page):
     page.goto("/")
     expect(page.locator("#services tbody tr")).to_have_count(3)

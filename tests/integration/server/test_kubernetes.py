@@ -188,6 +188,7 @@ def test_probes_and_scrapes_may_address_the_pod(cluster: Cluster, capsys) -> Non
         assert not replica.said("set-up") and not replica.said("tokens-not-shared")
 
 
+@pytest.mark.long
 def test_session_works_across_replicas(cluster: Cluster, capsys) -> None:
     token = cluster.token("ann", "resolver", capsys)
     with hold_lock(cluster, "stock"), cluster.client() as browser:

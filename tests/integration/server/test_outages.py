@@ -232,6 +232,7 @@ def visit(page: Page, paths: list[str], source: str) -> dict[str, list[str]]:
 
 
 @pytest.mark.parametrize("outage", long_except(list(OUTAGES), "database down"))
+@pytest.mark.long
 def test_every_page_names_the_failed_source_and_recovers(site, overview, service, outage):
     source, cause_outage = OUTAGES[outage]
     paths = site.list_paths(service)
@@ -289,6 +290,7 @@ def test_daemon_that_starts_without_the_log_blames_only_the_log(site, service, b
 
 
 @pytest.mark.parametrize("fault", long_except(["down", "hangs"], "down"))
+@pytest.mark.long
 def test_open_pages_withdraw_their_claims_without_the_daemon(site, service, browser, fault):
     paths = [
         path for path in site.list_paths(service) if not path.startswith("/search")

@@ -16,6 +16,7 @@ from syncpoint.postgres import PostgreSQL
 from syncpoint.testing import FAST_SETTINGS
 from tests.integration.server.pages import start_session
 from tests.support.browser import browser, open_page
+from tests.support.marks import long
 from tests.support.saga.journals import JournalFile
 from tests.support.servers.daemon import daemon
 from tests.support.waiting import until_blocking
@@ -91,8 +92,15 @@ def run_service(database, tmp_path, verb):
             other.result()
 
 
-@pytest.mark.parametrize("verb", ["resume", "compensate"])
-@pytest.mark.parametrize("act", [use_command, use_dashboard])
+@pytest.mark.parametrize(
+    ("act", "verb"),
+    [
+        (use_command, "compensate"),
+        (use_dashboard, "resume"),
+        long(use_command, "resume"),
+        long(use_dashboard, "compensate"),
+    ],
+)
 def test_one_action_resolves_all_sagas_with_the_error(database, tmp_path, browser, act, verb):
     service = run_service(database, tmp_path, verb)
     with ThreadPoolExecutor(1) as thread:  # the browser runs an event loop in this one

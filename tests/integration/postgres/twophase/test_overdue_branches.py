@@ -19,6 +19,7 @@ from syncpoint import Coordinator, Settings, TransactionAborted
 from syncpoint.coordinator.model import FINISHED, VoteKind
 from syncpoint.participants.postgres.sql import time_limits
 from syncpoint.postgres import PostgreSQL
+from tests.support.marks import long
 from tests.support.participants.postgres.bank import SLOW, TAKE
 from tests.support.participants.postgres.branches import BALANCE, run_in_branch, set_deadline
 from tests.support.participants.postgres.clients import KINDS, Client, open_client
@@ -108,7 +109,7 @@ async def test_overdue_holder_waiters_and_running_statement_end(url):
         assert query(url, f"{BALANCE} FOR UPDATE") == [(100,)]
 
 
-@pytest.mark.parametrize("route", ["direct", "pgbouncer"])
+@pytest.mark.parametrize("route", ["direct", long("pgbouncer")])
 async def test_overdue_branch_ends_on_every_client(url, route):
     def has_ended(number):
         return (number,) not in query(url, ADVISORY_LOCKS)
