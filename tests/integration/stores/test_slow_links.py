@@ -201,8 +201,9 @@ async def test_coordinator_reconnects_and_recovers(server, network, request, tmp
         network.cut()
         await until(try_commit)
         assert await count() == 2
-        async with crash_at(coordinator, "decide:after"):
-            await until(try_commit)
+    # Closing completes the first commit, whose recovery could otherwise reach the crash point.
+    async with coordinator, crash_at(coordinator, "decide:after"):
+        await until(try_commit)
     async with coordinator:
         network.cut()
         await until(is_recovered)
