@@ -111,6 +111,7 @@ async def test_uncoordinated_dumps_fail_the_same_check(
 ):
     """One request runs between the first dump and the others."""
     source, copy = deploy("separate", postgres_server), deploy("separate", postgres_server)
+    source.service = copy.service = "shop"  # without a manifest, only its name identifies it
     requests = await fill(source)
     for part in sorted(source.urls, key=lambda part: part != early):
         file = source.directory / part
