@@ -9,6 +9,7 @@ from psycopg.sql import Literal
 
 from syncpoint.coordinator.engine import limiter
 from syncpoint.coordinator.stores.postgresql.url import PostgresURL
+from syncpoint.coordinator.transaction.savepoints import SavepointLedger
 from syncpoint.participants.kafka.consumer.partition_tasks import PartitionTasks
 from syncpoint.participants.kafka.consumer.waits import PartitionWaits
 from syncpoint.participants.kafka.outbox import outbox
@@ -38,15 +39,17 @@ def delay_savepoints() -> None:
     """Let SQLAlchemy send SAVEPOINT with the session's next statement, after the record."""
     target = "syncpoint.participants.orm.sqlalchemy.scope.send_surrounding"
     patch(target, lambda *_: None).start()
+    # This check would abort the transaction before the record does any harm.
+    patch.object(SavepointLedger, "find_problem", lambda _: None).start()
 
 
 def quote_parameters() -> None:
     """Give asyncpg psycopg's literals instead of parameters, which quotes header values twice."""
     execute = DriverExecutor.execute
 
-    async def execute_with_literals(self, statement, parameters) -> None:
+    async def execute_with_literals(self, statement, parameters) -> int:
         literals = tuple(f"({Literal(value).as_string(None)})" for value in parameters)
-        await execute(self, statement % literals, ())
+        return await execute(self, statement % literals, ())
 
     for name in "execute", "execute_last":
         patch.object(DriverExecutor, name, execute_with_literals).start()
