@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -31,6 +33,13 @@ def leak(app):
 
 app.add_middleware(leak)
 """
+
+
+def test_services_import_every_name_that_the_guides_use(tmp_path: Path) -> None:
+    guides.write_services(tmp_path)
+    command = [sys.executable, "-m", "ruff", "check", "--isolated", "--select=F821", "."]
+    checked = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert checked.returncode == 0, checked.stdout + checked.stderr
 
 
 @pytest.mark.long

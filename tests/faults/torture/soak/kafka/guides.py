@@ -8,6 +8,7 @@ from pathlib import Path
 from tests.integration.howto import page
 
 _SHOP_IMPORTS = """\
+import math
 from collections.abc import AsyncIterator
 from typing import Annotated
 
@@ -17,7 +18,7 @@ from sqlalchemy import make_url
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from syncpoint import AlreadyDecided, IdempotencyKeyConflict, LogUnavailable, OutcomeUnknown
-from syncpoint import TransactionAborted, TransactionError
+from syncpoint import Overloaded, TransactionAborted, TransactionError
 """
 _SHOP_DATABASE = """\
 engine = create_async_engine(make_url(url).set(drivername=os.environ["SHOP_DRIVER"]))
