@@ -26,7 +26,6 @@ from tests.integration.howto import page
 from tests.integration.howto.orm_services import rewrite_service
 from tests.integration.howto.serving import ROOT, TIMEOUT, kill_all
 from tests.support.closed_port import CLOSED_ADDRESS
-from tests.support.marks import long_except
 from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.servers.kafka import NewBrokers, read_committed, read_visible
 from tests.support.servers.pgbouncer import Pgbouncer
@@ -160,7 +159,7 @@ async def test_order_commits_with_its_record_or_not_at_all(
     await reader.assert_orders(a=3)
 
 
-@pytest.mark.parametrize("library", long_except(["psycopg", "sqlalchemy", "django"], "django"))
+@pytest.mark.parametrize("library", ["psycopg", "sqlalchemy", "django"])
 @pytest.mark.long
 async def test_services_work_through_pgbouncer_in_transaction_mode(
     reader: Reader, brokers: Brokers, library: str

@@ -26,7 +26,6 @@ from syncpoint.participants.kafka.outbox.table import TABLE as OUTBOX_TABLE
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.integration.server.pages import start_session
 from tests.support.browser import browser, open_page
-from tests.support.marks import long_except
 from tests.support.operations import outage_service
 from tests.support.participants.kafka.consuming import ConsumedTopic
 from tests.support.servers.daemon import Daemon, daemon
@@ -231,7 +230,7 @@ def visit(page: Page, paths: list[str], source: str) -> dict[str, list[str]]:
     return {path: found for path, found in faults.items() if found}
 
 
-@pytest.mark.parametrize("outage", long_except(list(OUTAGES), "database down"))
+@pytest.mark.parametrize("outage", list(OUTAGES))
 @pytest.mark.long
 def test_every_page_names_the_failed_source_and_recovers(site, overview, service, outage):
     source, cause_outage = OUTAGES[outage]
@@ -289,7 +288,7 @@ def test_daemon_that_starts_without_the_log_blames_only_the_log(site, service, b
             site.wait_for_blame(page)
 
 
-@pytest.mark.parametrize("fault", long_except(["down", "hangs"], "down"))
+@pytest.mark.parametrize("fault", ["down", "hangs"])
 @pytest.mark.long
 def test_open_pages_withdraw_their_claims_without_the_daemon(site, service, browser, fault):
     paths = [
