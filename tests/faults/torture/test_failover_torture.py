@@ -28,3 +28,12 @@ def test_failover_torture_finds_no_violation(setup, beside, tmp_path):
 def test_relays_publish_each_order_once_through_a_failover(setup, tmp_path):
     options = Options(setup=setup, seed=1, seconds=0, faults=["promote-cut-off"])
     assert run_relays(options, tmp_path, print).violations == {}, f"logs are in {tmp_path}"
+
+
+@pytest.mark.long
+@pytest.mark.kafka4
+def test_relays_that_start_while_the_log_is_unavailable_publish_after_a_restart(tmp_path):
+    lines = []
+    options = Options(setup="two-phase-rounds", seed=2, seconds=0, faults=["cancel-wait"])
+    assert run_relays(options, tmp_path, lines.append).violations == {}, f"logs are in {tmp_path}"
+    assert lines[0].endswith("new relays")

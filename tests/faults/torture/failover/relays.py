@@ -87,7 +87,7 @@ class RelaySite(ExitStack):
         self._setup = setup
         self._directory = directory
         self._pair = Pair({"max_prepared_transactions": "0"} if setup == "keyed-rounds" else {})
-        self._relays: list[subprocess.Popen[bytes]] = []
+        self._relays: dict[Path, subprocess.Popen[bytes]] = {}  # by the file of their output
         self._relay_numbers = itertools.count()
         self._is_stopping = threading.Event()
         self._writer = threading.Thread(target=self._place_orders, daemon=True)
@@ -124,6 +124,7 @@ class RelaySite(ExitStack):
                 SELECT value FROM {TABLE}) LIMIT 1"""
 
         def is_publishing() -> bool:
+            self._restart_unopened_relays()
             if self._setup == "direct-rounds":  # enough of them for both ids to be reused
                 return query(url, COUNT_PUBLISHED)[0][0] > direct_rows + 20
             return bool(query(url, has_new_order))
@@ -189,13 +190,31 @@ class RelaySite(ExitStack):
 
     def _replace_relays(self) -> None:
         self._kill_relays()
+        self._start_relay()
+        self._start_relay()
+
+    def _start_relay(self) -> None:
         command = sys.executable, "-m", "syncpoint", "outbox", "relay", "events"
-        for number in itertools.islice(self._relay_numbers, 2):
-            with (self._directory / f"relay{number}.log").open("wb") as log:
-                relay = subprocess.Popen(command, cwd=self._directory, stdout=log, stderr=log)
-            self._relays.append(relay)
+        path = self._directory / f"relay{next(self._relay_numbers)}.log"
+        with path.open("wb") as output:
+            relay = subprocess.Popen(command, cwd=self._directory, stdout=output, stderr=output)
+        self._relays[path] = relay
+
+    def _restart_unopened_relays(self) -> None:
+        """Restart the relays that found the log unavailable at startup, as a process manager does.
+
+        A relay that exits for another reason, or after it has opened, stays down.
+        """
+        for path, relay in list(self._relays.items()):
+            if relay.poll() != 1:
+                continue
+            output = path.read_text()
+            if "to diagnose the log" in output and "relay of events is open" not in output:
+                del self._relays[path]
+                self._start_relay()
 
     def _kill_relays(self) -> None:
         while self._relays:
-            with self._relays.pop() as relay:
+            _, relay = self._relays.popitem()
+            with relay:
                 relay.kill()
