@@ -38,6 +38,7 @@ TIMEOUT = 0.5
 THREAD_SECONDS = 3.0
 """The duration of a slow thread, unless other work of its saga overtakes it."""
 SERVER_ERRORS = 10
+"""In all processes together. The backoff keeps growing after a takeover, up to 30 seconds."""
 POLL_SECONDS = 0.2
 
 
@@ -81,7 +82,6 @@ class Bookings:
         self._sagas = sagas
         self._url = url
         self._repaired: set[str] = set()
-        self._server_errors: Counter[str] = Counter()
         self._threads: list[str] = []
         self._writes: Counter[str] = Counter()
         self._define_steps()
@@ -107,7 +107,7 @@ class Bookings:
         script = get_script(name)
         handle = await self._functions.get(script, self._booking).with_id(name).start(name)
         if script in CANCELLED_AFTER:
-            await until(lambda: self._has_row(name, CANCELLED_AFTER[script]))
+            await until(lambda: self._count_rows(name, CANCELLED_AFTER[script]))
             await self._intervene(name, lambda state: interventions.cancel(state, "ada", "unpaid"))
         while True:
             with suppress(TransactionError):  # it is parked or compensated
@@ -145,10 +145,10 @@ class Bookings:
     async def _connect(self) -> psycopg.AsyncConnection:
         return await psycopg.AsyncConnection.connect(self._url, autocommit=True)
 
-    async def _has_row(self, name: str, what: str) -> bool:
+    async def _count_rows(self, name: str, what: str) -> int:
         async with await self._connect() as connection:
             statement = "SELECT FROM booking WHERE saga = %s AND what = %s"
-            return (await connection.execute(statement, (name, what))).rowcount > 0
+            return (await connection.execute(statement, (name, what))).rowcount
 
     def _write_blocking(self, name: str, what: str) -> None:
         with psycopg.connect(self._url, autocommit=True) as connection:
@@ -183,8 +183,8 @@ class Bookings:
             self._raise_unless_repaired(name)
 
         async def book_after_errors(name: str) -> None:
-            self._server_errors[name] += 1
-            status = 500 if self._server_errors[name] <= SERVER_ERRORS else 200
+            await self._write(name, "request")
+            status = 500 if await self._count_rows(name, "request") <= SERVER_ERRORS else 200
             request = httpx.Request("POST", "http://hotel.invalid")  # never sent
             httpx.Response(status, request=request).raise_for_status()
             await self._write(name, "book")
