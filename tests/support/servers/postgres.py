@@ -98,6 +98,7 @@ def clean_database(server: EmbeddedServer) -> str:
             server.create_database(DATABASE)
         _servers_with_database.add(server)
     cache_connections(url)
+    query(url, "RESET ROLE; RESET ALL")  # the next statement spares this connection
     query(
         url,
         "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity "
