@@ -39,8 +39,9 @@ async def sagas() -> AsyncIterator[Sagas]:
         yield registry
 
 
-def count_threads(name: str) -> int:
-    return sum(thread.name.startswith(name) for thread in threading.enumerate())
+def find_function_threads() -> set[threading.Thread]:
+    prefix = SAGA_THREAD_PREFIXES[1]
+    return {thread for thread in threading.enumerate() if thread.name.startswith(prefix)}
 
 
 async def read_journal(sagas: Sagas, saga: str) -> list[JournalEntry]:
@@ -168,13 +169,14 @@ async def test_sync_sagas_beyond_pool_size_make_progress() -> None:
         result += reserve(number + 100)
         return result, sagas.now() > began and generated != sagas.uuid()
 
+    earlier_threads = find_function_threads()  # a function that catches everything never ends
     with saga_clock(coordinator) as clock:
         async with coordinator:
             handles = [await asyncio.to_thread(nap.start, number) for number in range(12)]
             await until(
                 lambda: (
                     len(did) == 12
-                    and count_threads(SAGA_THREAD_PREFIXES[1]) <= FEW_THREADS.saga_threads
+                    and len(find_function_threads() - earlier_threads) <= FEW_THREADS.saga_threads
                 )
             )
             await clock.advance(3600)
