@@ -93,7 +93,7 @@ def test_abort_lets_the_waiting_client_continue(tmp_path, database, owner, brows
         assert waiter.is_alive()
         abort(page, transaction)
         expect(page.locator("main .lead")).to_contain_text("Done")
-        waiter.join(10)
+        waiter.join(1)
         assert not waiter.is_alive()
     assert "an operator has aborted it" in owner.stdout.readline()
 
